@@ -64,18 +64,18 @@ step_workflows() {
 }
 step_models() { scripts/check/models.sh; }
 step_planted_bugs() { cargo_test --workspace --features corelog/planted planted; }
-step_node_seeds() { SEEDS=${NODE_SEEDS:-1000} cargo_test --package corelog --test simulation node_seeds::; }
+step_node_seeds() { SEEDS=${NODE_SEEDS:-1000} cargo_test --workspace --test simulation node_seeds::; }
 step_log_seeds() { SEEDS=130 cargo_test --package corelog-engine --test integration logs_match_reference_model; }
-step_uneven_seeds() { SEEDS=16 cargo_test --package corelog --test simulation uneven::; }
-step_cluster_seeds() { SEEDS=${CLUSTER_SEEDS:-100} cargo_test --package corelog --test simulation cluster_seeds::; }
+step_uneven_seeds() { SEEDS=16 cargo_test --workspace --test simulation uneven::; }
+step_cluster_seeds() { SEEDS=${CLUSTER_SEEDS:-100} cargo_test --workspace --test simulation cluster_seeds::; }
 step_combined_seeds() {
-  SEEDS=${COMBINED_SEEDS:-1000} cargo_test --package corelog --test simulation features_work_in_combination
+  SEEDS=${COMBINED_SEEDS:-1000} cargo_test --workspace --test simulation features_work_in_combination
 }
 step_mirror_seeds() {
-  SEEDS=${MIRROR_SEEDS:-500} cargo_test --package corelog --test simulation -- mirror_takes_over random_bytes_in_responses
+  SEEDS=${MIRROR_SEEDS:-500} cargo_test --workspace --test simulation -- mirror_takes_over random_bytes_in_responses
 }
-step_schema_seeds() { SEEDS=${SCHEMA_SEEDS:-300} cargo_test --package corelog --test simulation registries_never_give; }
-step_large_failover() { cargo_test --package corelog --test simulation 300_000_partitions -- --ignored; }
+step_schema_seeds() { SEEDS=${SCHEMA_SEEDS:-300} cargo_test --workspace --test simulation registries_never_give; }
+step_large_failover() { cargo_test --workspace --test simulation 300_000_partitions -- --ignored; }
 step_http_requests() {
   REQUESTS=${HTTP_REQUESTS:-10000} SEED=${SEED:-$RANDOM} \
     cargo_test --package corelog --test process generated_http_requests

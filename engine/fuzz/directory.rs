@@ -15,7 +15,7 @@ mod written;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use engine::io::sim::{NodeId, World};
+use engine_runtime::io::sim::{NodeId, World};
 
 /// The kinds of file that are fuzzed, as (name, path suffix).
 pub const KINDS: [(&str, &str); 8] = [

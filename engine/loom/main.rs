@@ -15,6 +15,7 @@ mod stand_ins;
 // The included files find the stand-ins under the paths of the originals.
 extern crate self as atomic_waker;
 extern crate self as crossbeam_queue;
+extern crate self as wire;
 use stand_ins::{AtomicWaker, Backend, Io, SegQueue, costs, io};
 
 use std::pin::pin;

@@ -8,8 +8,9 @@
 use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
-use crate::io::Instant;
-use crate::memory::{Class, MemoryBudget};
+use engine_runtime::io::Instant;
+use engine_runtime::memory::{Class, MemoryBudget};
+
 use crate::node::{Core, WeakCore};
 
 /// Interval between invariant checks.

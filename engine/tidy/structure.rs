@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use crate::root;
 
-/// The source folders of the engine's crates. Each crate names the modules of the crates below it as `crate::module`.
+/// The source folders of the engine's crates.
 const ENGINE_SOURCES: [&str; 6] = [
     "engine/runtime/src",
     "engine/metadata/src",
@@ -15,6 +15,10 @@ const ENGINE_SOURCES: [&str; 6] = [
     "engine/src",
 ];
 const STORAGE: &str = "engine/storage/src";
+
+/// The libraries below `engine` whose modules are in [`LAYERS`].
+const LOWER_CRATES: [&str; 6] =
+    ["wire", "engine_runtime", "engine_metadata", "engine_coordinator", "engine_control", "engine_storage"];
 
 /// The engine's layers, lowest first. A module may use only modules of lower layers, not of its own layer.
 const LAYERS: &[&[&str]] = &[
@@ -87,13 +91,13 @@ fn manifest(package: &str) -> String {
     std::fs::read_to_string(root().join(package).join("Cargo.toml")).expect("a package has a manifest")
 }
 
-/// Returns the folder of each package in the workspace, except the two that have only tests.
+/// Returns the folder of each package in the workspace, except those that have only tests.
 fn packages() -> Vec<String> {
     let manifest = manifest("");
     let (_, rest) = manifest.split_once("\nmembers = [").expect("the workspace lists its members");
     let (list, _) = rest.split_once(']').expect("the list ends");
     let members = list.split('"').skip(1).step_by(2);
-    let packages: Vec<_> = members.filter(|it| !["engine/loom", "engine/tidy"].contains(it)).collect();
+    let packages: Vec<_> = members.filter(|it| root().join(it).join("src").is_dir()).collect();
     assert!(packages.len() > 10, "the members were not recognized: {packages:?}");
     packages.into_iter().map(str::to_owned).collect()
 }
@@ -126,6 +130,18 @@ fn referenced_paths(code: &str, here: &[String]) -> Vec<Vec<String>> {
         let from = if root == "crate::" { &[][..] } else { &here[..here.len().saturating_sub(1)] };
         if is_start {
             collect(&code[at + root.len()..], from.to_vec(), &mut found);
+        }
+    }
+    found
+}
+
+/// Returns the paths in `code` that begin with another crate of the engine, each without the name of that crate.
+fn paths_in_other_crates(code: &str) -> Vec<Vec<String>> {
+    let mut found = Vec::new();
+    for name in LOWER_CRATES {
+        let prefix = format!("{name}::");
+        for (at, _) in code.match_indices(&prefix) {
+            collect(&code[at + prefix.len()..], Vec::new(), &mut found);
         }
     }
     found
@@ -169,7 +185,7 @@ fn layers_point_one_way() {
     let mut wrong = Vec::new();
     for (here, code) in engine_modules() {
         let Some(own) = here.first().and_then(|top| rank(top)) else { continue };
-        for path in referenced_paths(&code, &here) {
+        for path in referenced_paths(&code, &here).into_iter().chain(paths_in_other_crates(&code)) {
             let used = path.first().map(String::as_str).unwrap_or_default();
             if used != here[0] && rank(used).is_some_and(|used| used >= own) {
                 wrong.push(format!("{} uses {}", here.join("::"), path.join("::")));
@@ -179,6 +195,17 @@ fn layers_point_one_way() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
     let all: BTreeSet<_> = engine_modules().filter_map(|(path, _)| path.first().cloned()).collect();
     assert!(all.iter().all(|top| rank(top).is_some()), "every top-level module must be listed in LAYERS: {all:?}");
+}
+
+/// An import of another crate's module in `lib.rs` would let every file name that module as `crate::module`.
+#[test]
+fn crate_roots_do_not_hide_other_crates() {
+    for package in packages() {
+        let Some(code) = modules(&format!("{package}/src")).remove(&Vec::new()) else { continue };
+        let mut hidden = paths_in_other_crates(&code);
+        hidden.retain(|path| path.len() == 1 && LAYERS.concat().contains(&path[0].as_str()));
+        assert!(hidden.is_empty(), "{package}/src/lib.rs imports {hidden:?}; name the real crate in each file instead");
+    }
 }
 
 /// Maps each name that `log/mod.rs` imports or re-exports from one of its folders to that folder.

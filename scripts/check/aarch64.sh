@@ -15,7 +15,7 @@ export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="qemu-aarch64 -cpu neoverse
 # Some tests limit the CPU time of a task.
 export CPU_SLOWDOWN=20
 
-cargo test --target "$TRIPLE" --package corelog --test simulation -- "${1:-wire::}" | tee "$WORK/test.log"
+cargo test --target "$TRIPLE" --workspace --test simulation -- "${1:-wire::}" | tee "$WORK/test.log"
 grep -q '^running [1-9]' "$WORK/test.log" || fail "no test matches"
 
 BROKER=$WORK/$TRIPLE/debug/corelog

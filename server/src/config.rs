@@ -30,10 +30,10 @@ use corelog_broker::security::jaas;
 use corelog_broker::security::listener::ListenerConfig;
 use corelog_broker::security::node::SecurityConfig;
 use corelog_broker::security::stores::read_file;
-use engine::io::linux::{DirectIo, IoBackend};
-use engine::metadata::configs::broker_configs::is_secret;
 use engine::node::{BypassPolicy, ChosenClusterId, ClusterConfig, JournalLocation, MaxDisk};
-use engine::replication::ReplicationTimeouts;
+use engine_metadata::metadata::configs::broker_configs::is_secret;
+use engine_runtime::io::linux::{DirectIo, IoBackend};
+use engine_storage::replication::ReplicationTimeouts;
 
 use self::container::ContainerSettings;
 use self::environment::Environment;
@@ -294,7 +294,7 @@ pub struct Settings {
     /// The id that the cluster must have (`--cluster-id`).
     pub cluster_id: Option<ChosenClusterId>,
     /// The records that a new cluster begins with.
-    pub initial_records: Vec<engine::metadata::MetadataRecord>,
+    pub initial_records: Vec<engine_metadata::metadata::MetadataRecord>,
     /// Where the journals are kept (`--journal-dir`, `--retire-journal-dir`).
     pub journal_location: JournalLocation,
     /// The client listeners: broker listeners first, then the controller listener if there is one.

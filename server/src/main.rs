@@ -30,14 +30,14 @@ use corelog_broker::run::sampler;
 use corelog_broker::security::audit::{Actor, Audit};
 use corelog_broker::security::node::Security;
 use corelog_broker::{logging, run};
-use engine::io::linux::{self, CoreSpec, Hangups, IoBackend, IoOptions, StartError};
-use engine::io::mailbox::Mailbox;
-use engine::io::{Class, Io};
-use engine::limits::{DELETION_STEP_BYTES, MIN_JOURNAL_BYTES};
-use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
-use engine::metadata::configs::broker_configs::Settings as BrokerSettings;
 use engine::mirror::NodeMirrors;
 use engine::node::{Message, NodeConfig, node_mailboxes};
+use engine_metadata::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
+use engine_metadata::metadata::configs::broker_configs::Settings as BrokerSettings;
+use engine_runtime::io::linux::{self, CoreSpec, Hangups, IoBackend, IoOptions, StartError};
+use engine_runtime::io::mailbox::Mailbox;
+use engine_runtime::io::{Class, Io};
+use engine_runtime::limits::{DELETION_STEP_BYTES, MIN_JOURNAL_BYTES};
 
 #[global_allocator]
 static ALLOCATOR: MeasuredAllocator = MeasuredAllocator;
@@ -197,7 +197,7 @@ fn broker_config(
         snapshot_after_bytes: None,
         metadata_entry_bytes: None,
         journal_iops: settings.journal_iops,
-        min_zero_copy_bytes: settings.zero_copy_send.then_some(engine::io::MIN_ZERO_COPY_BYTES),
+        min_zero_copy_bytes: settings.zero_copy_send.then_some(engine_runtime::io::MIN_ZERO_COPY_BYTES),
         descriptors,
         max_disk: settings.max_disk,
         remote_store: settings.remote.as_ref().filter(|_| settings.is_broker).map(RemoteStore::start).transpose()?,
@@ -297,7 +297,7 @@ struct Node {
 impl Node {
     async fn run_core(self: Arc<Self>, io: Io) {
         #[cfg(feature = "planted")]
-        engine::planted::plant_by_name(&std::env::var("CORELOG_PLANTED_BUG").unwrap_or_default());
+        engine_runtime::planted::plant_by_name(&std::env::var("CORELOG_PLANTED_BUG").unwrap_or_default());
         let mailbox = self.mailboxes.lock().expect("the mailbox lock is not poisoned")[io.core()].take();
         let mailbox = mailbox.expect("each core takes its mailbox only once");
         if let Some(notifier) = self.notifier.clone().filter(|_| io.core() == 0) {
@@ -361,7 +361,7 @@ fn exit_process(files: &RunFiles, outcome: Result<(), run::FatalError>) {
             exit_without_destructors(0)
         }
         // The node has no replicas left, and a service manager must not restart it.
-        Err(error) if error.to_string().contains(engine::quorum::member::DECOMMISSIONED) => {
+        Err(error) if error.to_string().contains(engine_control::quorum::member::DECOMMISSIONED) => {
             static STOP: Once = Once::new();
             STOP.call_once(|| {
                 tracing::info!("{error}");

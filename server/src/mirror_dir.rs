@@ -11,9 +11,9 @@ use corelog_broker::addresses::host_and_port;
 use credentials::client::Credentials;
 use credentials::properties::{self, Configs};
 use credentials::stores::read_file;
-use engine::client::security::Security;
-use engine::metadata::mirrors::check_name;
 use engine::mirror::{SourceConfig, SourceConfigs};
+use engine_client::security::Security;
+use engine_metadata::metadata::mirrors::check_name;
 
 /// A directory with one file `NAME.properties` for each mirror, in the format of `--command-config`.
 pub struct MirrorDir(PathBuf);

@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
 use corelog_broker::broker::BrokerConfig;
-use engine::io::linux;
-use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint, EndpointType};
+use engine_metadata::metadata::brokers::{CLUSTER_LISTENER, Endpoint, EndpointType};
+use engine_runtime::io::linux;
 use serde::Serialize;
 
 use crate::config::Settings;

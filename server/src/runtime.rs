@@ -6,7 +6,7 @@
 use std::io;
 use std::sync::Mutex;
 
-use engine::io::linux;
+use engine_runtime::io::linux;
 use tokio::runtime::{Builder, Handle};
 
 /// The threads that run tasks. They mostly hash, encrypt and copy.

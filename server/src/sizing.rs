@@ -5,12 +5,12 @@
 
 use std::path::{Path, PathBuf};
 
-use engine::io::{DiskSpace, linux};
-use engine::limits::{
+use engine::node::{MaxDisk, NodeConfig};
+use engine_runtime::io::{DiskSpace, linux};
+use engine_runtime::limits::{
     JOURNAL_FILES, JOURNAL_FREE_SPACE_DIVISOR, MIN_JOURNAL_BYTES, MIN_MEMORY_PER_CORE, MIN_MEMORY_PER_NODE,
     disk_full_threshold,
 };
-use engine::node::{MaxDisk, NodeConfig};
 
 /// Default memory in bytes for each shard. Half of it caches recently written records. That suits a machine with
 /// other work; the configuration file of the packages takes most of a dedicated one.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use corelog_broker::broker::BrokerConfig;
 use corelog_broker::health;
 use corelog_broker::limits::HEARTBEAT_INTERVAL;
-use engine::io::linux::{self, Hangups};
+use engine_runtime::io::linux::{self, Hangups};
 
 use crate::config::Serve;
 

@@ -10,9 +10,3 @@ extern crate engine_runtime;
 
 pub mod controller;
 pub mod quorum;
-
-use engine_metadata::metadata;
-#[cfg(test)]
-use engine_runtime::golden;
-use engine_runtime::{ids, io, limits, link, scram, stats, version};
-use wire::protocol;

@@ -11,8 +11,3 @@ extern crate engine_runtime;
 pub mod coordinator;
 pub mod fetching;
 pub mod sharing;
-
-#[cfg(test)]
-use engine_runtime::golden;
-use engine_runtime::{ids, io, limits, link, memory, stats};
-use wire::protocol;

@@ -7,9 +7,9 @@
 //! the CRCs of the batches in the rest are corrected, which lets inputs pass the checksum.
 #![no_main]
 
-use engine::metadata::mirrors::Position;
 use engine::mirror::partition::{Fetched, Local, Next, PartitionCopy, Plan};
-use engine::shard::MirroredLog;
+use engine_metadata::metadata::mirrors::Position;
+use engine_storage::shard::MirroredLog;
 use libfuzzer_sys::fuzz_target;
 use wire::record::control::parse_marker;
 use wire::record::{BatchView, batches};

@@ -9,6 +9,3 @@
 extern crate engine_runtime;
 
 pub mod metadata;
-
-use engine_runtime::{ids, link, scram, version};
-use wire::{protocol, record};

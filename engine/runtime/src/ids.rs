@@ -1,7 +1,8 @@
 //! Identifiers that crates above this one share without knowing each other.
 
+use wire::protocol::Uuid;
+
 use crate::link::field::fields;
-use crate::protocol::Uuid;
 
 /// Identifies a partition by topic id, so a topic recreated under the same name has different partitions.
 ///

@@ -35,5 +35,3 @@ pub mod planted;
 pub mod scram;
 pub mod stats;
 pub mod version;
-
-use wire::{costs, protocol, record};

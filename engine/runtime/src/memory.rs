@@ -29,16 +29,17 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
 
-use crate::costs::Gauge;
-use crate::limits::{
-    MIN_MEMORY_PER_CORE, MIN_OVERSIZED_BYTES, PARTITION_BYTES, PROCESS_OVERHEAD_BYTES, SETTINGS_MEMORY_DIVISOR,
-    TAIL_IDLE_MEMORY_DIVISOR,
-};
 pub use allowance::Ticket;
 pub use allowance::{Allowance, Claim, Permit};
 pub use cache_pool::{CacheGrant, CachePool, CacheUsage};
 use queue::{Capacity, MemoryRequest, WaitQueue, WaiterKey};
 pub use spare::{Loan, SpareMemory};
+use wire::costs::Gauge;
+
+use crate::limits::{
+    MIN_MEMORY_PER_CORE, MIN_OVERSIZED_BYTES, PARTITION_BYTES, PROCESS_OVERHEAD_BYTES, SETTINGS_MEMORY_DIVISOR,
+    TAIL_IDLE_MEMORY_DIVISOR,
+};
 
 /// A category of memory use. Each class has its own limit, so that none can starve another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

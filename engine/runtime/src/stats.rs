@@ -14,8 +14,9 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use crate::memory::Class;
 use limits::LimitTable;
+
+use crate::memory::Class;
 
 /// A monotonic counter with a single writer thread.
 #[derive(Debug, Default)]
@@ -779,8 +780,8 @@ mod tests {
     #[test]
     fn every_error_code_has_its_own_counter() {
         let errors = ErrorCounts::default();
-        crate::protocol::ErrorCode::ALL.iter().for_each(|error| errors.record(error.code()));
-        for error in crate::protocol::ErrorCode::ALL {
+        wire::protocol::ErrorCode::ALL.iter().for_each(|error| errors.record(error.code()));
+        for error in wire::protocol::ErrorCode::ALL {
             assert_eq!(errors.get(error.code()), u64::from(error.code() != 0), "{}", error.name());
         }
     }
@@ -788,12 +789,12 @@ mod tests {
     #[test]
     fn every_api_has_its_own_counters() {
         let stats = CoreStats::default();
-        crate::protocol::ApiKey::ALL
+        wire::protocol::ApiKey::ALL
             .iter()
             .filter(|api| api.is_kafka())
             .for_each(|api| stats.api(api.code()).requests.add(1));
         assert!(
-            crate::protocol::ApiKey::ALL.iter().filter(|api| api.is_kafka()).all(|api| stats
+            wire::protocol::ApiKey::ALL.iter().filter(|api| api.is_kafka()).all(|api| stats
                 .api(api.code())
                 .requests
                 .get()

@@ -4,20 +4,20 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
+use engine_control::quorum::storage::metadata_log::MetadataLog;
+use engine_metadata::metadata::MetadataRecord;
+use engine_runtime::io::buffer::{BLOCK, round_up};
+use engine_runtime::io::{File, Io, OpenMode};
+use engine_storage::log::journal::commit_group::{CommitGroup, EntryKind, FILE_GROUPS_START, FileHeader};
+use engine_storage::log::producers::aborted::AbortedTransaction;
+use engine_storage::log::producers::changes::ProducerChanges;
+use engine_storage::log::segment::offset_index::{self, ChecksumRange};
+use engine_storage::log::segment::{SegmentName, transaction_index};
+use wire::record::batch::{BatchError, BatchView, batches};
+use wire::record::control::parse_marker;
+use wire::record::{Scratch, TimestampType};
 
 use super::{LineSink, ReportLine, Value, invalid};
-use crate::io::buffer::{BLOCK, round_up};
-use crate::io::{File, Io, OpenMode};
-use crate::log::journal::commit_group::{CommitGroup, EntryKind, FILE_GROUPS_START, FileHeader};
-use crate::log::producers::aborted::AbortedTransaction;
-use crate::log::producers::changes::ProducerChanges;
-use crate::log::segment::offset_index::{self, ChecksumRange};
-use crate::log::segment::{SegmentName, transaction_index};
-use crate::metadata::MetadataRecord;
-use crate::quorum::storage::metadata_log::MetadataLog;
-use crate::record::batch::{BatchError, BatchView, batches};
-use crate::record::control::parse_marker;
-use crate::record::{Scratch, TimestampType};
 
 /// Bytes read from a segment at a time, unless a batch is larger.
 const READ_CHUNK_BYTES: usize = 4 << 20;
@@ -302,7 +302,7 @@ fn dump_groups(bytes: &Bytes, emit: LineSink<'_>) -> io::Result<()> {
 async fn dump_metadata(io: &Io, path: &Path, emit: LineSink<'_>) -> io::Result<()> {
     let directory = path.parent().unwrap_or(Path::new("."));
     for ((index, term), records) in
-        crate::quorum::committed_records(MetadataLog::inspect(io, directory).await.map_err(invalid)?.0)?
+        engine_control::quorum::committed_records(MetadataLog::inspect(io, directory).await.map_err(invalid)?.0)?
     {
         let records = MetadataRecord::decode_all(records).map_err(invalid)?;
         emit(ReportLine::new().with("index", index).with("term", term).with("count", records.len() as u32));

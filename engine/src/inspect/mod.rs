@@ -13,18 +13,19 @@ use std::fmt;
 use std::io;
 use std::path::PathBuf;
 
+use engine_control::quorum::METADATA_DIRECTORY;
+use engine_control::quorum::storage::metadata_log::MetadataLog;
+use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use engine_runtime::io::Io;
+use engine_storage::log::PartitionId;
+use engine_storage::log::recovery;
+use engine_storage::log::recovery::checkpoint::{self, CheckpointContents};
+use engine_storage::log::recovery::log_checkpoint::LogCheckpoint;
+
+use crate::node::{check_recorded_format, journal_dir};
+
 pub use files::{base_offset, dump};
 pub use verify::{Progress, verify};
-
-use crate::io::Io;
-use crate::log::PartitionId;
-use crate::log::recovery;
-use crate::log::recovery::checkpoint::{self, CheckpointContents};
-use crate::log::recovery::log_checkpoint::LogCheckpoint;
-use crate::metadata::{MetadataImage, MetadataRecord};
-use crate::node::{check_recorded_format, journal_dir};
-use crate::quorum::METADATA_DIRECTORY;
-use crate::quorum::storage::metadata_log::MetadataLog;
 
 /// The value of one field in a [`ReportLine`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -149,7 +150,7 @@ async fn image(io: &Io, data_dirs: &[PathBuf]) -> io::Result<(MetadataImage, Vec
     };
     let (batches, corrupt_copies) = MetadataLog::inspect(io, &directory).await.map_err(invalid)?;
     let mut image = MetadataImage::default();
-    for (_, records) in crate::quorum::committed_records(batches)? {
+    for (_, records) in engine_control::quorum::committed_records(batches)? {
         for record in MetadataRecord::decode_all(records).map_err(invalid)? {
             image.apply(&record).map_err(invalid)?;
         }

@@ -5,19 +5,20 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
+use engine_metadata::metadata::MetadataImage;
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::io::{Io, OpenMode};
+use engine_runtime::limits::DISK_READ_BYTES;
+use engine_storage::log::PartitionId;
+use engine_storage::log::partition::directory::{DirContents, PartitionMetadataFile, fallback_name};
+use engine_storage::log::partition::reader::verify_ranges;
+use engine_storage::log::recovery::log_checkpoint::LogCheckpoint;
+use engine_storage::log::recovery::{self, ReplayStep, checkpoint};
+use engine_storage::log::segment::{self, SavedProducers, Segment, producer_snapshot, transaction_index};
+use wire::protocol::Uuid;
+
 use super::{LineSink, ReportLine, image, journals, name_of, records};
-use crate::io::fault::DiskFault;
-use crate::io::{Io, OpenMode};
-use crate::limits::DISK_READ_BYTES;
-use crate::log::PartitionId;
-use crate::log::partition::directory::{DirContents, PartitionMetadataFile, fallback_name};
-use crate::log::partition::reader::verify_ranges;
-use crate::log::recovery::log_checkpoint::LogCheckpoint;
-use crate::log::recovery::{self, ReplayStep, checkpoint};
-use crate::log::segment::{self, SavedProducers, Segment, producer_snapshot, transaction_index};
-use crate::metadata::MetadataImage;
 use crate::node::losses;
-use crate::protocol::Uuid;
 
 /// A progress callback that receives the bytes verified so far and the total bytes.
 pub type Progress<'a> = &'a mut dyn FnMut(u64, u64);
@@ -237,7 +238,7 @@ async fn verify_segment(
     ranges.extend(segment.open_range);
     let (mut at, mut next) = (0, segment.base_offset);
     while at < ranges.len() {
-        let fits = |range: &&crate::log::segment::offset_index::ChecksumRange| {
+        let fits = |range: &&engine_storage::log::segment::offset_index::ChecksumRange| {
             range.end_position() - ranges[at].position <= DISK_READ_BYTES as u64
         };
         let count = ranges[at..].iter().take_while(fits).count().max(1);

@@ -7,8 +7,21 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use engine_client::error::check_with_message;
+use engine_control::controller::mirrors::{MirrorChange, SourceTopic, unknown_mirror};
+use engine_control::controller::{ControllerReply, ControllerRequest};
+use engine_coordinator::coordinator::pattern::Pattern;
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::configs::topic_configs::is_read_only;
+use engine_metadata::metadata::image::Topic;
+use engine_metadata::metadata::mirrors::{Mirror, Phase, check_name};
+use engine_runtime::io::YieldBudget;
+use engine_storage::log::PartitionId;
+use engine_storage::shard::message::MirrorProgress;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use wire::protocol::messages::corelog_mirrors::CorelogMirrorsRequest;
+use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use super::api::{
     Action, Created, Cuts, DigestRequest, Digests, MAX_LISTED, MAX_NAMED_TOPICS, MAX_PAGE_PARTITIONS, MirrorList,
@@ -17,19 +30,6 @@ use super::api::{
 use super::progress::{self, partitions_of};
 use super::source::{Source, SourceConnection, TopicMetadata, describe};
 use super::{Mirroring, Snapshot, digests, lock, runner};
-use crate::client::error::check_with_message;
-use crate::controller::mirrors::{MirrorChange, SourceTopic, unknown_mirror};
-use crate::controller::{ControllerReply, ControllerRequest};
-use crate::coordinator::pattern::Pattern;
-use crate::io::YieldBudget;
-use crate::log::PartitionId;
-use crate::metadata::MetadataImage;
-use crate::metadata::configs::topic_configs::is_read_only;
-use crate::metadata::image::Topic;
-use crate::metadata::mirrors::{Mirror, Phase, check_name};
-use crate::protocol::messages::corelog_mirrors::CorelogMirrorsRequest;
-use crate::protocol::{ApiError, ErrorCode, Uuid};
-use crate::shard::message::MirrorProgress;
 
 /// The longest pattern, in bytes.
 const MAX_PATTERN_BYTES: usize = 32 << 10;

@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::metadata::mirrors::{MirrorSettings, Stop, StopReason};
+pub use engine_metadata::metadata::mirrors::{MirrorSettings, Stop, StopReason};
 
 /// The most partitions in one [`TopicPage`].
 pub const MAX_PAGE_PARTITIONS: usize = 2_000;
@@ -331,7 +331,7 @@ mod tests {
 
     #[test]
     fn the_json_matches_the_golden_file() {
-        crate::link::golden::JsonSamples::default()
+        engine_runtime::link::golden::JsonSamples::default()
             .with::<MirrorRequest>("the requests")
             .with::<MirrorList>("the response to status")
             .with::<Cuts>("the response to cuts")

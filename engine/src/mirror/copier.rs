@@ -10,20 +10,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use engine_client::error::check;
+use engine_metadata::metadata::mirrors::{Mirror, PartitionUpdate, Position, Stop, StopReason};
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Class, Instant, YieldBudget};
+use engine_runtime::memory::Loan;
+use engine_storage::log::PartitionId;
+use engine_storage::shard::mirroring::{CopyReport, Leadership};
 use futures_lite::future::or;
+use wire::protocol::{ErrorCode, Uuid};
 
 use super::link::{Lane, Link};
 use super::partition::PartitionCopy;
 use super::source::{Address, Source, SourceConnection, SourceMetadata, describe};
 use super::{Mirroring, SharedMirror};
-use crate::client::error::check;
-use crate::io::local::Notify;
-use crate::io::{Class, Instant, YieldBudget};
-use crate::log::PartitionId;
-use crate::memory::Loan;
-use crate::metadata::mirrors::{Mirror, PartitionUpdate, Position, Stop, StopReason};
-use crate::protocol::{ErrorCode, Uuid};
-use crate::shard::mirroring::{CopyReport, Leadership};
 
 /// The memory of one partition in the copier, its link and its fetch session, in bytes.
 const PARTITION_BYTES: usize = 900;

@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
+use engine_client::error::check;
+use engine_client::metadata::EARLIEST;
+use engine_storage::log::PartitionId;
+use engine_storage::shard::message::{Read, ReadFrom, Reply, Request};
 use sha2::{Digest, Sha256};
+use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
+use wire::protocol::{ApiKey, ErrorCode, Uuid};
+use wire::record::control::parse_marker;
+use wire::record::{CompressionError, Scratch, batches, crc};
 
 use super::Mirroring;
 use super::api::{DigestRequest, Digests};
 use super::source::{Query, Source, SourceConnection};
-use crate::client::error::check;
-use crate::client::metadata::EARLIEST;
-use crate::log::PartitionId;
-use crate::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
-use crate::protocol::{ApiKey, ErrorCode, Uuid};
-use crate::record::control::parse_marker;
-use crate::record::{CompressionError, Scratch, batches, crc};
-use crate::shard::message::{Read, ReadFrom, Reply, Request};
 
 /// The number of digests, and the time, after which a request ends.
 const MAX_DIGESTS: usize = 10_000;

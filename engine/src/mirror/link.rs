@@ -13,21 +13,21 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use engine_client::error::check;
+use engine_client::metadata::{EARLIEST, LATEST};
+use engine_metadata::metadata::mirrors::{Position, Stop};
+use engine_runtime::io::{BYTES_PER_COST, Class, Instant, Io, SharedRateLimiter, YieldBudget};
+use engine_storage::shard::mirroring::Leadership;
+use engine_storage::shard::{BatchSummary, MirroredLog, Refusal, Shard};
 use futures_lite::future::or;
+use session::{FetchSession, FetchedPartition, Key, Wanted};
+use wire::protocol::{ApiKey, ErrorCode};
+use wire::record::control::reset_marker;
+use wire::record::{BatchView, batches};
 
 use super::copier::{CopiedPartition, Copier, Inbox};
 use super::partition::{Failure, Fetched, Local, Next, Plan};
 use super::source::{Address, Query, SourceConnection, describe};
-use crate::client::error::check;
-use crate::client::metadata::{EARLIEST, LATEST};
-use crate::io::{BYTES_PER_COST, Class, Instant, Io, SharedRateLimiter, YieldBudget};
-use crate::metadata::mirrors::{Position, Stop};
-use crate::protocol::{ApiKey, ErrorCode};
-use crate::record::control::reset_marker;
-use crate::record::{BatchView, batches};
-use crate::shard::mirroring::Leadership;
-use crate::shard::{BatchSummary, MirroredLog, Refusal, Shard};
-use session::{FetchSession, FetchedPartition, Key, Wanted};
 
 mod session;
 

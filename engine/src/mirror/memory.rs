@@ -6,9 +6,8 @@ use std::cell::Cell;
 use std::rc::Rc;
 
 use anyhow::{Result, anyhow, ensure};
-
-use crate::io::local::{FifoLock, Notify};
-use crate::memory::{Class, Loan, MemoryBudget, Permit, SpareMemory};
+use engine_runtime::io::local::{FifoLock, Notify};
+use engine_runtime::memory::{Class, Loan, MemoryBudget, Permit, SpareMemory};
 
 /// The most bytes of records that one Fetch asks for.
 const MAX_FETCH_BYTES: usize = 8 << 20;

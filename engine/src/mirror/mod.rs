@@ -33,18 +33,19 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::client::security::Security;
-use crate::io::{Class, Io, SharedRateLimiter, YieldBudget};
-use crate::log::PartitionId;
-use crate::metadata::MetadataImage;
-use crate::node::Core;
-use crate::protocol::Uuid;
-use crate::shard::mirroring::Leadership;
 use api::{MirrorStatus, TopicStatus};
 use copier::{Assignment, Copier};
+use engine_client::security::Security;
+use engine_metadata::metadata::MetadataImage;
+use engine_runtime::io::{Class, Io, SharedRateLimiter, YieldBudget};
+use engine_storage::log::PartitionId;
+use engine_storage::shard::mirroring::Leadership;
 use memory::MirrorMemory;
 use sealer::Sealer;
 use updates::Updates;
+use wire::protocol::Uuid;
+
+use crate::node::Core;
 
 /// The shortest time between two scans of the mirrored partitions.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(20);
@@ -199,7 +200,7 @@ fn affects_mirrors(before: &MetadataImage, after: &MetadataImage) -> bool {
 /// Owns the tasks of one shard.
 struct Supervisor {
     mirroring: Rc<Mirroring>,
-    /// By [`crate::metadata::mirrors::Mirror::id`].
+    /// By [`engine_metadata::metadata::mirrors::Mirror::id`].
     copiers: BTreeMap<Uuid, Rc<Copier>>,
     /// The flag that ends each task of rounds. Only core 0 has any.
     runners: BTreeMap<Uuid, Weak<Cell<bool>>>,

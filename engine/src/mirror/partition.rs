@@ -9,11 +9,11 @@
 
 use std::ops::Range;
 
-use crate::limits::MAX_LOG_END_OFFSET;
-use crate::metadata::mirrors::{Position, Stop, StopReason};
-use crate::record::control::{is_reset_marker, parse_marker};
-use crate::record::{BatchError, BatchView, batches};
-use crate::shard::{BatchSummary, MirroredLog};
+use engine_metadata::metadata::mirrors::{Position, Stop, StopReason};
+use engine_runtime::limits::MAX_LOG_END_OFFSET;
+use engine_storage::shard::{BatchSummary, MirroredLog};
+use wire::record::control::{is_reset_marker, parse_marker};
+use wire::record::{BatchError, BatchView, batches};
 
 /// The most offsets of one gap. Each 2³¹ of them take a filler and a segment.
 const MAX_GAP: i64 = 1 << 48;

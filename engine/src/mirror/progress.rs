@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use engine_metadata::metadata::MetadataImage;
+use engine_runtime::io::YieldBudget;
+use engine_storage::log::PartitionId;
+use engine_storage::shard::message::{MirrorProgress, Reply, Request};
 use futures_lite::future::or;
 
 use super::Mirroring;
-use crate::io::YieldBudget;
-use crate::log::PartitionId;
-use crate::metadata::MetadataImage;
-use crate::shard::message::{MirrorProgress, Reply, Request};
 
 /// The most partitions in one request.
 const MAX_PARTITIONS_PER_REQUEST: usize = 1_000;
@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// Returns the ids of all partitions of a topic.
 pub(super) fn partitions_of(
     image: &MetadataImage,
-    topic_id: crate::protocol::Uuid,
+    topic_id: wire::protocol::Uuid,
 ) -> impl Iterator<Item = PartitionId> {
     let count = image.topics.get(&topic_id).map_or(0, |topic| topic.partitions.len() as i32);
     (0..count).map(move |partition| PartitionId { topic_id, partition })

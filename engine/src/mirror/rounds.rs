@@ -19,22 +19,22 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
+use brokers::{Lookup, SourceBrokers};
+use engine_client::metadata::{EARLIEST, LATEST};
+use engine_control::controller::mirrors::{MirrorChange, Term};
+use engine_coordinator::coordinator::pattern::Pattern;
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::mirrors::{Mirror, Phase};
+use engine_runtime::io::{Class, Instant};
+use engine_storage::log::PartitionId;
+use offsets::{CompletedRound, PendingRound};
+use promotion::Promotion;
+use wire::protocol::{ApiError, Uuid};
 
 use super::admin::{compile, submit_one};
 use super::progress::{self, partitions_of};
 use super::source::{Source, SourceMetadata, describe};
 use super::{Mirroring, SharedMirror, lock};
-use crate::client::metadata::{EARLIEST, LATEST};
-use crate::controller::mirrors::{MirrorChange, Term};
-use crate::coordinator::pattern::Pattern;
-use crate::io::{Class, Instant};
-use crate::log::PartitionId;
-use crate::metadata::MetadataImage;
-use crate::metadata::mirrors::{Mirror, Phase};
-use crate::protocol::{ApiError, Uuid};
-use brokers::{Lookup, SourceBrokers};
-use offsets::{CompletedRound, PendingRound};
-use promotion::Promotion;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval of rounds during a promotion, while producers cannot write.
@@ -157,7 +157,7 @@ struct Patterns {
     texts: (String, Option<String>),
     topics: Pattern,
     groups: Option<Pattern>,
-    _memory: crate::memory::Loan,
+    _memory: engine_runtime::memory::Loan,
 }
 
 /// The state of the task that reads the source.
@@ -400,7 +400,7 @@ async fn find_deleted_records(
 
 /// Returns true if a partition of the topic has stopped because the source has deleted or recreated the topic.
 fn has_lost_source(image: &MetadataImage, topic_id: Uuid) -> bool {
-    use crate::metadata::mirrors::StopReason::{TopicDeleted, TopicRecreated};
+    use engine_metadata::metadata::mirrors::StopReason::{TopicDeleted, TopicRecreated};
     let mut stops = image.mirrors.positions_of(topic_id).filter_map(|(_, position)| position.stop.as_ref());
     stops.any(|stop| matches!(stop.reason, TopicDeleted | TopicRecreated))
         || partitions_of(image, topic_id).all(|id| image.mirrors.position(id).stop.is_some())
@@ -411,7 +411,7 @@ fn own_topic<'a>(
     image: &'a MetadataImage,
     name: &str,
     topic: &str,
-) -> Option<(Uuid, &'a crate::metadata::mirrors::MirroredTopic)> {
+) -> Option<(Uuid, &'a engine_metadata::metadata::mirrors::MirroredTopic)> {
     let id = *image.names.get(topic)?;
     image.mirrors.topics.get(&id).filter(|it| it.mirror.as_deref() == Some(name)).map(|it| (id, it))
 }

@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_metadata::metadata::mirrors::{Cut, PartitionUpdate};
+use engine_runtime::io::YieldBudget;
+use engine_runtime::io::local::Notify;
+use engine_storage::log::PartitionId;
+use engine_storage::shard::mirroring::Leadership;
+
 use super::Mirroring;
-use crate::io::YieldBudget;
-use crate::io::local::Notify;
-use crate::log::PartitionId;
-use crate::metadata::mirrors::{Cut, PartitionUpdate};
-use crate::shard::mirroring::Leadership;
 
 /// How long one pass waits for commits.
 const COMMIT_TIMEOUT: Duration = Duration::from_millis(500);

@@ -9,20 +9,20 @@ use std::time::Duration;
 
 use anyhow::{Context, Error, Result, anyhow, ensure};
 use bytes::Bytes;
+use engine_client::connection::{Connection, decode};
+use engine_client::error::{check, code_of, within};
+use engine_client::{Broker, Cluster};
+use engine_control::controller::topics::check_name;
+use wire::protocol::decoder::MAX_ELEMENTS;
+use wire::protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use wire::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponseTopic};
+use wire::protocol::messages::offset_for_leader_epoch::{
+    OffsetForLeaderEpochRequest, OffsetForLeaderPartition, OffsetForLeaderTopic,
+};
+use wire::protocol::{ApiKey, Decoder, ErrorCode, Message, Request, ResponseHeader, Uuid};
 
 use super::memory::Charge;
 use super::{Mirroring, SourceConfig};
-use crate::client::connection::{Connection, decode};
-use crate::client::error::{check, code_of, within};
-use crate::client::{Broker, Cluster};
-use crate::controller::topics::check_name;
-use crate::protocol::decoder::MAX_ELEMENTS;
-use crate::protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
-use crate::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponseTopic};
-use crate::protocol::messages::offset_for_leader_epoch::{
-    OffsetForLeaderEpochRequest, OffsetForLeaderPartition, OffsetForLeaderTopic,
-};
-use crate::protocol::{ApiKey, Decoder, ErrorCode, Message, Request, ResponseHeader, Uuid};
 
 const CLIENT_ID: &str = "corelog-mirror";
 /// The topic with the state of Kafka's tiered storage (KIP-405). Metadata does not mark it as internal.
@@ -331,7 +331,7 @@ impl SourceConnection {
             }
             for topic in response.topics.iter().filter(|topic| !topic.is_internal) {
                 let name = topic.name.as_deref().unwrap_or_default();
-                let is_internal = crate::metadata::is_internal(name) || name == REMOTE_LOG_METADATA;
+                let is_internal = engine_metadata::metadata::is_internal(name) || name == REMOTE_LOG_METADATA;
                 if check_name(name).is_ok() && !is_internal && selects(name) {
                     let bytes = METADATA_ENTRY_BYTES + name.len() + topic.partitions.len() * size_of::<Leader>();
                     mirroring.memory.grow(&mut metadata.charge, bytes, "topics")?;

@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_control::controller::{ControllerReply, ControllerRequest};
+use engine_metadata::metadata::mirrors::PartitionUpdate;
+use engine_runtime::io::local::Notify;
+use engine_storage::log::PartitionId;
+use engine_storage::shard::mirroring::Leadership;
+
 use super::Mirroring;
-use crate::controller::{ControllerReply, ControllerRequest};
-use crate::io::local::Notify;
-use crate::log::PartitionId;
-use crate::metadata::mirrors::PartitionUpdate;
-use crate::shard::mirroring::Leadership;
 
 /// The most updates in one request. Their records fit into one metadata log entry.
 const MAX_UPDATES_PER_REQUEST: usize = 2_000;

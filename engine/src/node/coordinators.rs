@@ -5,14 +5,15 @@
 
 use std::collections::BTreeMap;
 
+use engine_control::controller::placement::internal_replication_factor;
+use engine_control::controller::{ControllerReply, ControllerRequest, NewTopic};
+use engine_coordinator::coordinator::{self, CoordinatorKind, partition_of};
+use engine_metadata::metadata::image::{MetadataImage, Topic};
+use engine_runtime::io::local::Receiver;
+use engine_storage::shard::message::{PartitionId, Reply, Request};
+use wire::protocol::ErrorCode;
+
 use super::Core;
-use crate::controller::placement::internal_replication_factor;
-use crate::controller::{ControllerReply, ControllerRequest, NewTopic};
-use crate::coordinator::{self, CoordinatorKind, partition_of};
-use crate::io::local::Receiver;
-use crate::metadata::image::{MetadataImage, Topic};
-use crate::protocol::ErrorCode;
-use crate::shard::message::{PartitionId, Reply, Request};
 
 /// The error returned when a coordinator request gets no reply because the node is shutting down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

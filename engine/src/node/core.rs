@@ -14,38 +14,37 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use crate::log::segment::trash::Trash;
-use crate::shard::exchange::{Exchange, PendingProduce, ProduceBatch, ProduceTraffic};
-use crate::shard::message::{Produce, Reply, Request};
-use crate::shard::node_events::NodeEvents;
-use crate::shard::rate_limits::NodeRateLimiters;
-use crate::shard::reply::{ReplyRouter, ReplyTo};
-use crate::shard::sampling::PartitionSampler;
-use crate::shard::storage::hung_disks::DiskReports;
-use crate::shard::tiering::RemoteTier;
-use crate::shard::transaction_ends::TransactionEnds;
-
-use crate::metadata::MetadataImage;
-use crate::shard::{PublishedImage, Shard, SubjectIds};
+use engine_control::controller::{ControllerReply, ControllerRequest, MetadataLimits};
+use engine_control::quorum::member::{Lease, Member};
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::brokers::{Broker, Endpoint};
+use engine_metadata::metadata::image::LocalImage;
+use engine_metadata::metadata::partitions::PartitionState;
+use engine_runtime::io::local::{self, Notify};
+use engine_runtime::io::mailbox::Mailbox;
+use engine_runtime::io::{Class, DetachedStream, Io, Stream};
+use engine_runtime::link::connection::ShardPeer;
+use engine_runtime::link::frame::Sender;
+use engine_runtime::memory::{self, Allowance, CachePool, MemoryBudget};
+use engine_storage::log::PartitionId;
+use engine_storage::log::journal::DiskFailure;
+use engine_storage::log::journal::device::NodeDevices;
+use engine_storage::log::recovery::{JournalScan, RecoveredJournal, RecoveredLog};
+use engine_storage::log::segment::trash::Trash;
+use engine_storage::shard::exchange::{Exchange, PendingProduce, ProduceBatch, ProduceTraffic};
+use engine_storage::shard::message::{Produce, Reply, Request};
+use engine_storage::shard::node_events::NodeEvents;
+use engine_storage::shard::rate_limits::NodeRateLimiters;
+use engine_storage::shard::reply::{ReplyRouter, ReplyTo};
+use engine_storage::shard::sampling::PartitionSampler;
+use engine_storage::shard::storage::hung_disks::DiskReports;
+use engine_storage::shard::tiering::RemoteTier;
+use engine_storage::shard::transaction_ends::TransactionEnds;
+use engine_storage::shard::{PublishedImage, Shard, SubjectIds};
+use wire::protocol::{ApiError, ErrorCode};
 
 use super::strays::PartitionLocations;
 use super::{NodeConfig, StartError};
-use crate::controller::{ControllerReply, ControllerRequest, MetadataLimits};
-use crate::io::local::{self, Notify};
-use crate::io::mailbox::Mailbox;
-use crate::io::{Class, DetachedStream, Io, Stream};
-use crate::link::connection::ShardPeer;
-use crate::link::frame::Sender;
-use crate::log::PartitionId;
-use crate::log::journal::DiskFailure;
-use crate::log::journal::device::NodeDevices;
-use crate::log::recovery::{JournalScan, RecoveredJournal, RecoveredLog};
-use crate::memory::{self, Allowance, CachePool, MemoryBudget};
-use crate::metadata::brokers::{Broker, Endpoint};
-use crate::metadata::image::LocalImage;
-use crate::metadata::partitions::PartitionState;
-use crate::protocol::{ApiError, ErrorCode};
-use crate::quorum::member::{Lease, Member};
 
 /// Poll interval while waiting for a failover to complete.
 const FAILOVER_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -96,7 +95,7 @@ pub enum Message {
     /// lease, the time during which it counts as alive.
     Lease(Lease),
     /// Tells the receiving core that this node's cluster metadata is out of date. The other voters have committed newer
-    /// entries, but this node cannot write its metadata log. See [`crate::quorum::member::MemberEvent::StaleMetadata`].
+    /// entries, but this node cannot write its metadata log. See [`engine_control::quorum::member::MemberEvent::StaleMetadata`].
     StaleMetadata,
     /// Hands an incoming replication connection from another broker to the local shard that will serve it.
     Stream(ShardPeer, DetachedStream),

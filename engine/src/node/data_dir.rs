@@ -14,20 +14,20 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::shard::storage::removal::remove_dir_with_files;
+use engine_control::quorum::METADATA_DIRECTORY;
+use engine_control::quorum::storage::metadata_log::MetadataLog;
+use engine_metadata::metadata::MetadataImage;
+use engine_runtime::io::{Io, OpenMode};
+use engine_runtime::limits::CHECKPOINT_RESERVE_BYTES;
+use engine_runtime::memory;
+use engine_storage::log::journal::lock;
+use engine_storage::log::journal::reserve::StartupReserve;
+use engine_storage::log::partition::directory::parse_fallback_name;
+use engine_storage::log::recovery;
+use engine_storage::shard::storage::removal::remove_dir_with_files;
 
 use super::strays::looks_like_partition;
 use super::{NodeConfig, StartError, identity, kafka_storage};
-use crate::io::{Io, OpenMode};
-use crate::limits::CHECKPOINT_RESERVE_BYTES;
-use crate::log::journal::lock;
-use crate::log::journal::reserve::StartupReserve;
-use crate::log::partition::directory::parse_fallback_name;
-use crate::log::recovery;
-use crate::memory;
-use crate::metadata::MetadataImage;
-use crate::quorum::METADATA_DIRECTORY;
-use crate::quorum::storage::metadata_log::MetadataLog;
 
 /// Creates a directory if needed, and flushes its parent. Flushes even if it already existed, because an earlier
 /// startup may have been killed before the flush, and the contents are only as durable as the directory entry.
@@ -241,7 +241,7 @@ pub(super) async fn check_stale_directories(io: &Io, stale: &[PathBuf]) -> Resul
 }
 
 /// Creates the data directory if needed and locks it for this process. The lock lasts as long as the returned file.
-pub(super) async fn claim(io: &Io, data_dir: &Path) -> Result<crate::io::File, StartError> {
+pub(super) async fn claim(io: &Io, data_dir: &Path) -> Result<engine_runtime::io::File, StartError> {
     // A missing parent usually is a disk that is not mounted, on which a new cluster must not start.
     make_dir(io, data_dir)
         .await

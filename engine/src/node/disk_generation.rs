@@ -12,10 +12,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut};
-
-use crate::io::buffer::{BLOCK, Buffer};
-use crate::io::{Io, OpenMode};
-use crate::quorum::METADATA_DIRECTORY;
+use engine_control::quorum::METADATA_DIRECTORY;
+use engine_runtime::io::buffer::{BLOCK, Buffer};
+use engine_runtime::io::{Io, OpenMode};
 
 /// Magic number at the start of the disk generation file. The file holds a counter that reveals
 /// whether the disk was restored from an older copy.
@@ -72,15 +71,15 @@ mod tests {
 
     #[test]
     fn the_file_matches_the_golden_file() {
-        let world = crate::io::sim::World::new(1, crate::io::sim::Faults::none());
+        let world = engine_runtime::io::sim::World::new(1, engine_runtime::io::sim::Faults::none());
         let node = world.add_node();
         let path = Path::new("/data/@metadata/age");
         world.put_file(node, path, &[]);
         let written =
             world.block_on(node, |io| async move { DiskGeneration::new(&io, Path::new("/data")).write(7).await });
         written.expect("no faults");
-        crate::link::golden::Samples::default()
+        engine_runtime::link::golden::Samples::default()
             .bytes("the file", &world.file_content(node, path).expect("the file exists"))
-            .check("disk-generation", crate::version::Version::V1);
+            .check("disk-generation", engine_runtime::version::Version::V1);
     }
 }

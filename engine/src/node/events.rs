@@ -10,15 +10,16 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use engine_metadata::metadata::brokers::{Broker, FenceReason};
+use engine_metadata::metadata::features::{self, CORELOG_VERSION};
+use engine_metadata::metadata::image::Topic;
+use engine_metadata::metadata::operations::{Goal, Operation, OperationState, Progress};
+use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
+use engine_metadata::metadata::{MetadataDelta, MetadataImage};
+use engine_runtime::io::{Io, YieldBudget};
+use engine_runtime::stats::events::ClusterEvent;
+
 use super::health::ClusterTotals;
-use crate::io::{Io, YieldBudget};
-use crate::metadata::brokers::{Broker, FenceReason};
-use crate::metadata::features::{self, CORELOG_VERSION};
-use crate::metadata::image::Topic;
-use crate::metadata::operations::{Goal, Operation, OperationState, Progress};
-use crate::metadata::partitions::{NO_LEADER, PartitionState};
-use crate::metadata::{MetadataDelta, MetadataImage};
-use crate::stats::events::ClusterEvent;
 
 /// Maximum number of topics or partitions that one line names.
 const MAX_NAMES: usize = 3;

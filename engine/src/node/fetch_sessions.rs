@@ -6,10 +6,13 @@
 //!
 //! Invariant: a session id, modulo the number of shards, is the index of the shard that holds the session.
 
+use engine_coordinator::fetching::{
+    Fetch, FetchPartitions, FetchSessionRequest, Finished, NO_SESSION, SessionCall, SessionReply,
+};
+use engine_storage::shard::message::{Reply, Request};
+use wire::protocol::ErrorCode;
+
 use super::Core;
-use crate::fetching::{Fetch, FetchPartitions, FetchSessionRequest, Finished, NO_SESSION, SessionCall, SessionReply};
-use crate::protocol::ErrorCode;
-use crate::shard::message::{Reply, Request};
 
 /// Returns the bytes of memory reserved by fetch session `id`, or 0 if it does not exist. The value is also an upper
 /// bound on the size of a Fetch response for the session, without the records.

@@ -2,7 +2,7 @@
 //!
 //! Each shard runs one [`LagMonitor`] for the groups that it coordinates. A round takes the groups a page at a time,
 //! asks the partition leaders with one request per leading shard, and ends by publishing all results in the core's
-//! [statistics](crate::stats::groups). Readers of the results therefore never wait for a shard or another broker.
+//! [statistics](engine_runtime::stats::groups). Readers of the results therefore never wait for a shard or another broker.
 
 pub(super) mod backlog;
 
@@ -10,19 +10,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine_coordinator::coordinator;
+use engine_coordinator::coordinator::group::GroupRequest;
+use engine_coordinator::coordinator::group::baselines::{Baseline, BaselineOffsets};
+use engine_coordinator::coordinator::group::positions::{GroupPositions, Position};
+use engine_runtime::io::{Instant, YieldBudget};
+use engine_runtime::memory::Loan;
+use engine_runtime::stats::groups::{GroupSample, LagChange, TopicLag};
+use engine_storage::shard::message::{MAX_LAG_OFFSETS, PartitionId, PartitionLag};
 use serde::{Deserialize, Serialize};
+use wire::protocol::Uuid;
 
 pub use self::backlog::{Backlog, GroupLag, GroupPartitionLag, report};
 use super::{Core, coordinators};
-use crate::coordinator;
-use crate::coordinator::group::GroupRequest;
-use crate::coordinator::group::baselines::{Baseline, BaselineOffsets};
-use crate::coordinator::group::positions::{GroupPositions, Position};
-use crate::io::{Instant, YieldBudget};
-use crate::memory::Loan;
-use crate::protocol::Uuid;
-use crate::shard::message::{MAX_LAG_OFFSETS, PartitionId, PartitionLag};
-use crate::stats::groups::{GroupSample, LagChange, TopicLag};
 
 /// The most offsets in one CorelogLag request.
 pub const MAX_OFFSETS: usize = MAX_LAG_OFFSETS;
@@ -231,7 +231,7 @@ mod tests {
 
     #[test]
     fn the_json_matches_the_golden_file() {
-        crate::link::golden::JsonSamples::default()
+        engine_runtime::link::golden::JsonSamples::default()
             .with::<LagRequest>("the request")
             .with::<LagResponse>("the response")
             .check("api-lag");

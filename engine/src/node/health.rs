@@ -11,15 +11,16 @@
 
 use std::time::Duration;
 
+use engine_control::controller::sessions::SessionTiming;
+use engine_control::quorum::member::Member;
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
+use engine_runtime::io::YieldBudget;
+use engine_runtime::stats::ReplicationStats;
+
 use super::core::Core;
 use super::events::{EventLog, PARTITIONS_PER_COST};
 use super::vote::Vote;
-use crate::controller::sessions::SessionTiming;
-use crate::io::YieldBudget;
-use crate::metadata::MetadataImage;
-use crate::metadata::partitions::{NO_LEADER, PartitionState};
-use crate::quorum::member::Member;
-use crate::stats::ReplicationStats;
 
 /// Interval between updates. An update scans all partitions if the metadata has changed.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(500);

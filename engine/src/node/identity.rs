@@ -9,15 +9,15 @@ use std::io;
 use std::path::Path;
 
 use bytes::{Buf, BufMut, BytesMut};
+use engine_control::quorum::METADATA_DIRECTORY;
+use engine_control::quorum::storage::metadata_log::{MetadataLog, MetadataLogError};
+use engine_runtime::io::buffer::{BLOCK, Buffer};
+use engine_runtime::io::{File, Io, OpenMode};
+use engine_runtime::version::{FORMAT, OtherFormat};
+use engine_storage::log::recovery::{self, checkpoint};
 
 use super::StartError;
 use super::data_dir::journals_dir;
-use crate::io::buffer::{BLOCK, Buffer};
-use crate::io::{File, Io, OpenMode};
-use crate::log::recovery::{self, checkpoint};
-use crate::quorum::METADATA_DIRECTORY;
-use crate::quorum::storage::metadata_log::{MetadataLog, MetadataLogError};
-use crate::version::{FORMAT, OtherFormat};
 
 /// Name of the lock file in each data directory and in the journal directory.
 pub const NAME: &str = "@lock";
@@ -150,8 +150,9 @@ fn parse(block: &[u8]) -> Option<(u16, i32)> {
 
 #[cfg(test)]
 mod tests {
+    use engine_runtime::io::sim::{Faults, World};
+
     use super::*;
-    use crate::io::sim::{Faults, World};
 
     async fn claim(io: Io, node_id: i32) -> Result<(), String> {
         let file = io.open(Path::new("/lock"), OpenMode::Create).await.expect("no disk faults are injected");
@@ -188,9 +189,9 @@ mod tests {
 
     #[test]
     fn the_block_matches_the_golden_file() {
-        crate::link::golden::Samples::default()
+        engine_runtime::link::golden::Samples::default()
             .text("the name", NAME)
             .bytes("the block", &encode(FORMAT, 7))
-            .check("lock-file", crate::version::Version::V1);
+            .check("lock-file", engine_runtime::version::Version::V1);
     }
 }

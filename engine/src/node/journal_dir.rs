@@ -13,14 +13,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use engine_control::quorum::METADATA_DIRECTORY;
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::io::{Class, File, Io, OpenMode};
+use engine_storage::log::journal::{DiskFailure, lock};
+use engine_storage::log::recovery;
+use pairing::Pairing;
+
 use super::data_dir::{journals_dir, metadata_reserve};
 use super::{NodeConfig, StartError, identity, meta_properties};
-use crate::io::fault::DiskFault;
-use crate::io::{Class, File, Io, OpenMode};
-use crate::log::journal::{DiskFailure, lock};
-use crate::log::recovery;
-use crate::quorum::METADATA_DIRECTORY;
-use pairing::Pairing;
 
 /// How often a running node changes the token. A copy from the last interval of a run is not detected as outdated.
 const TOKEN_INTERVAL: Duration = Duration::from_secs(10);

@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use crate::io::Io;
-use crate::metadata::MetadataRecord;
-use crate::metadata::brokers::address;
-use crate::metadata::scram::{ScramCredential, ScramMechanism};
-use crate::protocol::data::{UserScramCredentialRecord, VotersRecord};
-use crate::protocol::{Decoder, Message, Uuid};
-use crate::record::{Scratch, batches};
+use engine_metadata::metadata::MetadataRecord;
+use engine_metadata::metadata::brokers::address;
+use engine_metadata::metadata::scram::{ScramCredential, ScramMechanism};
+use engine_runtime::io::Io;
+use wire::protocol::data::{UserScramCredentialRecord, VotersRecord};
+use wire::protocol::{Decoder, Message, Uuid};
+use wire::record::{Scratch, batches};
 
 /// The directory of Kafka's metadata log. No topic can have a partition with this name.
 pub(super) const METADATA_PARTITION: &str = "__cluster_metadata-0";

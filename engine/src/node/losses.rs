@@ -8,15 +8,16 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use engine_control::quorum::METADATA_DIRECTORY;
+use engine_metadata::metadata::MetadataImage;
+use engine_runtime::io::Io;
+use engine_storage::log::PartitionId;
+use engine_storage::log::recovery::{Recovered, RecoveredLog};
+
 use super::data_dir::{check_stale_directories, find_metadata, journals_dir};
 use super::meta_properties::Directories;
 use super::strays::{DirScan, LostJournals};
 use super::{NodeConfig, StartError, identity, journal_dir};
-use crate::io::Io;
-use crate::log::PartitionId;
-use crate::log::recovery::{Recovered, RecoveredLog};
-use crate::metadata::MetadataImage;
-use crate::quorum::METADATA_DIRECTORY;
 
 /// The result of the startup checks for missing data.
 pub(super) struct Losses {

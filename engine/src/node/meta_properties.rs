@@ -16,12 +16,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use engine_runtime::io::buffer::{Buffer, round_up};
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::io::{Io, OpenMode};
+use wire::protocol::Uuid;
+
 use super::kafka_storage::KafkaProperties;
 use super::{ChosenClusterId, NodeConfig, StartError, identity};
-use crate::io::buffer::{Buffer, round_up};
-use crate::io::fault::DiskFault;
-use crate::io::{Io, OpenMode};
-use crate::protocol::Uuid;
 
 pub(super) const NAME: &str = "meta.properties";
 /// Key prefix for each of the broker's data directories. The directory id completes the key, and the value is the path.
@@ -424,8 +425,9 @@ async fn write(io: &Io, dir: &Path, text: &str) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use engine_runtime::io::sim::{CrashKind, Faults, World};
+
     use super::*;
-    use crate::io::sim::{CrashKind, Faults, World};
 
     #[test]
     fn reports_foreign_copied_and_missing_directories() {
@@ -551,9 +553,9 @@ mod tests {
             complete_starts: 5,
             is_starting: true,
         };
-        crate::link::golden::Samples::default()
+        engine_runtime::link::golden::Samples::default()
             .text(NAME, &properties.text())
-            .check("meta-properties", crate::version::Version::V1);
+            .check("meta-properties", engine_runtime::version::Version::V1);
         assert_eq!(MetaProperties::parse(&properties.text()), Some(properties));
     }
 }

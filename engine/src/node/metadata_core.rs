@@ -4,20 +4,20 @@
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use engine_control::controller::sessions::SessionTiming;
+use engine_control::quorum::METADATA_DIRECTORY;
+use engine_control::quorum::member::{DECOMMISSIONED, Member, MemberConfig};
+use engine_metadata::metadata::{NewImage, features};
+use engine_runtime::io::{Class, YieldBudget};
+use engine_runtime::limits::max_unauthenticated_peers;
+use engine_runtime::link::frame::Sender;
+use engine_storage::shard::message::Request;
 use futures_lite::future::{or, pending};
+use wire::protocol::Uuid;
 
 use super::core::{Core, Message};
 use super::events::EventLog;
 use super::{ChosenClusterId, NodeConfig, StartError, meta_properties};
-use crate::controller::sessions::SessionTiming;
-use crate::io::{Class, YieldBudget};
-use crate::limits::max_unauthenticated_peers;
-use crate::link::frame::Sender;
-use crate::metadata::{NewImage, features};
-use crate::protocol::Uuid;
-use crate::quorum::METADATA_DIRECTORY;
-use crate::quorum::member::{DECOMMISSIONED, Member, MemberConfig};
-use crate::shard::message::Request;
 
 impl NodeConfig {
     fn member_config(

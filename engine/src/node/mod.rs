@@ -40,9 +40,9 @@ pub use self::core::{Accepted, Core, LongPoll, Message, Origin, WeakCore};
 pub use self::identity::NAME as LOCK_FILE;
 pub(crate) use self::identity::check_recorded_format;
 pub use self::journal_dir::JournalLocation;
-pub use crate::quorum::cluster_id::ChosenClusterId;
-pub use crate::shard::storage::journal_bypass::BypassPolicy;
-pub use crate::shard::storage::max_disk::MaxDisk;
+pub use engine_control::quorum::cluster_id::ChosenClusterId;
+pub use engine_storage::shard::storage::journal_bypass::BypassPolicy;
+pub use engine_storage::shard::storage::max_disk::MaxDisk;
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -52,22 +52,23 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine_control::controller::MetadataLimits;
+use engine_metadata::metadata::MetadataRecord;
+use engine_metadata::metadata::Settings;
+use engine_metadata::metadata::cordon::{self, LogDir};
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::mailbox::{Mailbox, mailboxes};
+use engine_runtime::io::store::ObjectStore;
+use engine_runtime::io::{Class, Io, LocalFuture};
+use engine_runtime::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, METADATA_ENTRY_BYTES};
+use engine_runtime::memory::{MemoryBudget, max_partitions, max_setting_bytes};
+use engine_storage::log::journal::DiskFailure;
+use engine_storage::log::journal::growth::resumed_file_bytes;
+use engine_storage::log::journal::reserve::{placeholder_bytes, startup_bytes};
+use engine_storage::log::recovery::RecoveredJournal;
+use engine_storage::shard::exchange::Exchange;
+
 use self::core::CoreState;
-use crate::controller::MetadataLimits;
-use crate::io::local::Notify;
-use crate::io::mailbox::{Mailbox, mailboxes};
-use crate::io::store::ObjectStore;
-use crate::io::{Class, Io, LocalFuture};
-use crate::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, METADATA_ENTRY_BYTES};
-use crate::log::journal::DiskFailure;
-use crate::log::journal::growth::resumed_file_bytes;
-use crate::log::journal::reserve::{placeholder_bytes, startup_bytes};
-use crate::log::recovery::RecoveredJournal;
-use crate::memory::{MemoryBudget, max_partitions, max_setting_bytes};
-use crate::metadata::MetadataRecord;
-use crate::metadata::Settings;
-use crate::metadata::cordon::{self, LogDir};
-use crate::shard::exchange::Exchange;
 
 /// A node's static configuration, shared by all of its cores.
 #[derive(Debug, Clone)]
@@ -119,7 +120,7 @@ pub struct NodeConfig {
     /// The maximum number of small journal writes per second in each directory. `None` for no limit.
     pub journal_iops: Option<NonZeroU32>,
     /// The process's file descriptor limit, or `None` if unlimited. See
-    /// [`log_descriptors`](crate::limits::log_descriptors).
+    /// [`log_descriptors`](engine_runtime::limits::log_descriptors).
     pub descriptors: Option<usize>,
     /// Limit on disk usage, or `None` for no limit.
     pub max_disk: Option<MaxDisk>,

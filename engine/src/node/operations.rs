@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
+use engine_control::controller::elections::Reassignment;
+use engine_control::controller::operations::api::{OperationsRequest, to_json};
+use engine_control::controller::operations::load::LoadReport;
+use engine_control::controller::{ControllerReply, ControllerRequest};
+use engine_metadata::metadata::operations::can_revert;
+use engine_runtime::io::YieldBudget;
+use engine_storage::shard::message::{DiskReply, DiskRequest, ReplicaSpace, Reply, Request};
+use wire::protocol::{ApiError, ErrorCode};
+
 use super::{Core, MaxDisk};
-use crate::controller::elections::Reassignment;
-use crate::controller::operations::api::{OperationsRequest, to_json};
-use crate::controller::operations::load::LoadReport;
-use crate::controller::{ControllerReply, ControllerRequest};
-use crate::io::YieldBudget;
-use crate::metadata::operations::can_revert;
-use crate::protocol::{ApiError, ErrorCode};
-use crate::shard::message::{DiskReply, DiskRequest, ReplicaSpace, Reply, Request};
 
 const REVERT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of reassignments that one request cancels.

@@ -11,30 +11,30 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use crate::shard::replicas::Cluster;
-use crate::shard::storage::JournalDisk;
-use crate::shard::storage::data_dirs::DataDirs;
-use crate::shard::storage::hung_disks::HungDisks;
-use crate::shard::{Shard, ShardStart};
+use engine_metadata::metadata::configs::effective::TopicConfigResolver;
+use engine_metadata::metadata::configs::topic_configs::TopicConfig;
+use engine_runtime::io::buffer::set_pool_limit;
+use engine_runtime::io::fault::{DiskFault, Exhausted};
+use engine_runtime::io::{Class, Io, OpenMode};
+use engine_runtime::limits::{
+    COORDINATOR_SNAPSHOT_BYTES, JOURNAL_FILES, MIN_MEMORY_PER_CORE, POOL_SHARE, max_ordinary_batch_bytes,
+    segment_descriptors,
+};
+use engine_storage::log::journal::reserve::StartupReserve;
+use engine_storage::log::journal::{Journal, JournalConfig, JournalStart, lock};
+use engine_storage::log::recovery::checkpoint::{self, Checkpoint};
+use engine_storage::log::recovery::{self, JournalScan, RecoveredJournal};
+use engine_storage::log::{Log, PartitionId};
+use engine_storage::shard::replicas::Cluster;
+use engine_storage::shard::storage::JournalDisk;
+use engine_storage::shard::storage::data_dirs::DataDirs;
+use engine_storage::shard::storage::hung_disks::HungDisks;
+use engine_storage::shard::{Shard, ShardStart};
+use wire::protocol::Uuid;
 
 use super::core::{Core, Message, ShardRecovery};
 use super::data_dir::{journal_dir, journals_dir, make_dir, quarantine_dir};
 use super::{JournalLocation, StartError};
-use crate::io::buffer::set_pool_limit;
-use crate::io::fault::{DiskFault, Exhausted};
-use crate::io::{Class, Io, OpenMode};
-use crate::limits::{
-    COORDINATOR_SNAPSHOT_BYTES, JOURNAL_FILES, MIN_MEMORY_PER_CORE, POOL_SHARE, max_ordinary_batch_bytes,
-    segment_descriptors,
-};
-use crate::log::journal::reserve::StartupReserve;
-use crate::log::journal::{Journal, JournalConfig, JournalStart, lock};
-use crate::log::recovery::checkpoint::{self, Checkpoint};
-use crate::log::recovery::{self, JournalScan, RecoveredJournal};
-use crate::log::{Log, PartitionId};
-use crate::metadata::configs::effective::TopicConfigResolver;
-use crate::metadata::configs::topic_configs::TopicConfig;
-use crate::protocol::Uuid;
 
 /// The shard's side of startup.
 impl Core {
@@ -340,7 +340,7 @@ async fn open_reusable(
     names: &[String],
     file_bytes: u64,
     max_files: usize,
-) -> io::Result<Vec<(PathBuf, crate::io::File)>> {
+) -> io::Result<Vec<(PathBuf, engine_runtime::io::File)>> {
     let mut files = Vec::new();
     for name in names {
         let path = dir.join(name);

@@ -10,7 +10,28 @@ mod schemas;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use engine_control::controller::remote::{RemoteChange, RemoteRestore};
+use engine_control::controller::{ControllerReply, ControllerRequest};
+use engine_metadata::metadata::acls::{Operation, ResourceType};
+use engine_metadata::metadata::configs::topic_configs::is_tiered;
+use engine_metadata::metadata::image::LocalImage;
+use engine_metadata::metadata::remote::RemotePointer;
+use engine_runtime::io::store::StoreError;
+use engine_storage::log::PartitionId;
+use engine_storage::remote::adoption::Candidate;
+use engine_storage::remote::backup::Progress;
+use engine_storage::remote::catalog::Catalog;
+use engine_storage::remote::client::StoreClient;
+use engine_storage::remote::listing::Listing;
+use engine_storage::remote::memory::MemoryPool;
+pub use engine_storage::remote::retention::RetentionPolicy;
+pub use engine_storage::remote::settings::SavedSetting;
+pub use engine_storage::remote::verify::Verified;
+use engine_storage::remote::verify::{self, REQUEST_BYTES};
+pub use engine_storage::shard::message::{AdoptionEffect, TierStatus};
+use engine_storage::shard::message::{Reply, Request};
 use serde::{Deserialize, Serialize};
+use wire::protocol::{ApiError, ErrorCode};
 
 use self::backups::UNFINISHED_RESTORE;
 pub use self::backups::run_backups;
@@ -18,27 +39,6 @@ pub use self::backups::run_backups;
 pub use self::restore::fuzzing;
 pub use self::restore::{RestoreStep, Resumption, procedure};
 use super::Core;
-use crate::controller::remote::{RemoteChange, RemoteRestore};
-use crate::controller::{ControllerReply, ControllerRequest};
-use crate::io::store::StoreError;
-use crate::log::PartitionId;
-use crate::metadata::acls::{Operation, ResourceType};
-use crate::metadata::configs::topic_configs::is_tiered;
-use crate::metadata::image::LocalImage;
-use crate::metadata::remote::RemotePointer;
-use crate::protocol::{ApiError, ErrorCode};
-use crate::remote::adoption::Candidate;
-use crate::remote::backup::Progress;
-use crate::remote::catalog::Catalog;
-use crate::remote::client::StoreClient;
-use crate::remote::listing::Listing;
-use crate::remote::memory::MemoryPool;
-pub use crate::remote::retention::RetentionPolicy;
-pub use crate::remote::settings::SavedSetting;
-pub use crate::remote::verify::Verified;
-use crate::remote::verify::{self, REQUEST_BYTES};
-pub use crate::shard::message::{AdoptionEffect, TierStatus};
-use crate::shard::message::{Reply, Request};
 
 /// One step of a `corelog remote` command. Each variant names the type of its response.
 #[derive(Debug, Serialize, Deserialize)]
@@ -289,7 +289,7 @@ impl RemoteAdmin {
         }
         // The check of the owner does without a listing if it must, but sweeps and backups do not.
         let checked = async {
-            self.client.list(crate::remote::names::OWNERS, "").await?;
+            self.client.list(engine_storage::remote::names::OWNERS, "").await?;
             self.check_owner().await?;
             Progress::load(&self.client, &image.instance_id).await
         };

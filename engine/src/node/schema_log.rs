@@ -6,23 +6,23 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_control::controller::placement::internal_replication_factor;
+use engine_control::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest, NewTopic};
+use engine_coordinator::coordinator::CoordinatorKind;
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::configs::topic_configs::{self, REGISTRY_OWNER, RegistryOwner, TopicConfig};
+use engine_metadata::metadata::image::Topic;
+use engine_metadata::metadata::mirrors::Phase;
+use engine_metadata::metadata::partitions::NO_EPOCH;
+use engine_runtime::io::store::StoreErrorKind;
+use engine_storage::remote::backup::Position;
+use engine_storage::remote::client::StoreClient;
+use engine_storage::shard::message::{ListOffset, LogEnd, PartitionId, Read, ReadFrom, ReadPart, Reply, Request};
 use serde::{Deserialize, Serialize};
+use wire::protocol::{ApiError, ErrorCode};
+use wire::record::{BatchBuilder, Scratch, batches};
 
 use super::Core;
-use crate::controller::placement::internal_replication_factor;
-use crate::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest, NewTopic};
-use crate::coordinator::CoordinatorKind;
-use crate::io::store::StoreErrorKind;
-use crate::metadata::MetadataImage;
-use crate::metadata::configs::topic_configs::{self, REGISTRY_OWNER, RegistryOwner, TopicConfig};
-use crate::metadata::image::Topic;
-use crate::metadata::mirrors::Phase;
-use crate::metadata::partitions::NO_EPOCH;
-use crate::protocol::{ApiError, ErrorCode};
-use crate::record::{BatchBuilder, Scratch, batches};
-use crate::remote::backup::Position;
-use crate::remote::client::StoreClient;
-use crate::shard::message::{ListOffset, LogEnd, PartitionId, Read, ReadFrom, ReadPart, Reply, Request};
 
 /// The topic that stores the schemas.
 pub const TOPIC: &str = "_schemas";
@@ -426,7 +426,7 @@ mod tests {
 
     #[test]
     fn the_json_matches_the_golden_file() {
-        crate::link::golden::JsonSamples::default()
+        engine_runtime::link::golden::JsonSamples::default()
             .with::<LogRequest>("the requests")
             .with::<LogReply>("the responses")
             .check("api-schemas");

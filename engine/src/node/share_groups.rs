@@ -4,30 +4,31 @@
 //! creates the state, and the group coordinator records the result. After a crash at any step, the next heartbeat
 //! resumes the process.
 //!
-//! The start offset follows from the group's [baseline](crate::coordinator::group::baselines), so a repetition chooses
+//! The start offset follows from the group's [baseline](engine_coordinator::coordinator::group::baselines), so a repetition chooses
 //! the same one. Only `earliest` and `by_duration` are left to the partition leader, which stores its choice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use engine_coordinator::coordinator::group::assignor::Assignment;
+use engine_coordinator::coordinator::group::baselines::Baseline;
+use engine_coordinator::coordinator::group::share::offsets::{Initialization, StateDeletion};
+use engine_coordinator::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
+use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
+use engine_coordinator::coordinator::share_state::{
+    ShareAction, SharePartitionKey, ShareReply, ShareRequest, ShareStateError, ShareSummary,
+};
+use engine_coordinator::coordinator::{self, CoordinatorKind, Reply};
+use engine_metadata::metadata::configs::resource_configs::ShareOffsetReset;
+use engine_metadata::metadata::features::{self, SHARE_VERSION};
+use engine_runtime::io::{BYTES_PER_COST, YieldBudget};
+use engine_runtime::limits::{MAX_CONCURRENT_SHARE_STATES, SHARE_COORDINATOR_RETRY, SHARE_COORDINATOR_TIMEOUT};
+use engine_storage::shard::message::{self, ListOffset, PartitionId, Request, SharePartitionIds};
+use wire::protocol::{ErrorCode, Uuid};
+
 use super::Core;
 use super::coordinators::{self, Stopping};
 use super::group_lag::backlog;
-use crate::coordinator::group::assignor::Assignment;
-use crate::coordinator::group::baselines::Baseline;
-use crate::coordinator::group::share::offsets::{Initialization, StateDeletion};
-use crate::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
-use crate::coordinator::group::{GroupReply, GroupRequest};
-use crate::coordinator::share_state::{
-    ShareAction, SharePartitionKey, ShareReply, ShareRequest, ShareStateError, ShareSummary,
-};
-use crate::coordinator::{self, CoordinatorKind, Reply};
-use crate::io::{BYTES_PER_COST, YieldBudget};
-use crate::limits::{MAX_CONCURRENT_SHARE_STATES, SHARE_COORDINATOR_RETRY, SHARE_COORDINATOR_TIMEOUT};
-use crate::metadata::configs::resource_configs::ShareOffsetReset;
-use crate::metadata::features::{self, SHARE_VERSION};
-use crate::protocol::{ErrorCode, Uuid};
-use crate::shard::message::{self, ListOffset, PartitionId, Request, SharePartitionIds};
 
 /// Returns true if the `share.version` feature enables share groups.
 pub fn are_enabled(core: &Core) -> bool {

@@ -9,11 +9,20 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use crate::link::frame::Sender;
-use crate::quorum::member::Member;
-use crate::shard::node_events::NodeEvents;
-use crate::shard::rate_limits::NodeRateLimiters;
-use crate::shard::storage::hung_disks::DiskReports;
+use engine_control::quorum::member::Member;
+use engine_metadata::metadata::{MetadataImage, features};
+use engine_runtime::io::{Class, File};
+use engine_runtime::limits::MIN_MEMORY_PER_CORE;
+use engine_runtime::link::frame::Sender;
+use engine_runtime::memory::{Allowance, CachePool};
+use engine_storage::log::journal::device::NodeDevices;
+use engine_storage::log::journal::reserve::StartupReserve;
+use engine_storage::log::recovery::{self, Recovered, RecoveredJournal};
+use engine_storage::log::segment::trash::{self, Trash};
+use engine_storage::shard::node_events::NodeEvents;
+use engine_storage::shard::rate_limits::NodeRateLimiters;
+use engine_storage::shard::storage::hung_disks::DiskReports;
+use engine_storage::shard::transaction_ends::TransactionEnds;
 
 use super::core::{Core, Message, ShardRecovery};
 use super::data_dir::{
@@ -25,15 +34,6 @@ use super::losses::{Losses, Resolution};
 use super::meta_properties::{self, Directories};
 use super::strays::{DirScan, PartitionLocations};
 use super::{JournalLocation, StartError, identity};
-use crate::io::{Class, File};
-use crate::limits::MIN_MEMORY_PER_CORE;
-use crate::log::journal::device::NodeDevices;
-use crate::log::journal::reserve::StartupReserve;
-use crate::log::recovery::{self, Recovered, RecoveredJournal};
-use crate::log::segment::trash::{self, Trash};
-use crate::memory::{Allowance, CachePool};
-use crate::metadata::{MetadataImage, features};
-use crate::shard::transaction_ends::TransactionEnds;
 
 /// The state with which the metadata core begins to serve.
 struct Started {

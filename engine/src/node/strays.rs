@@ -13,20 +13,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
+use engine_metadata::metadata::image::MetadataImage;
+use engine_runtime::io::buffer::Buffer;
+use engine_runtime::io::fault::retry_on_exhaustion;
+use engine_runtime::io::{Io, OpenMode};
+use engine_storage::log::PartitionId;
+use engine_storage::log::maintenance::relocation::parse_staging_name;
+use engine_storage::log::partition::directory::{
+    self, DirContents, PartitionMetadataFile, fallback_name, parse_fallback_name,
+};
+use engine_storage::log::recovery::{Recovered, RecoveredLog, ReplayStep};
+use engine_storage::log::segment::trash::Trash;
+use engine_storage::log::segment::{Segment, SegmentName};
+use engine_storage::shard::storage::data_dirs::FoundDir;
+use engine_storage::shard::storage::removal::{PENDING_DELETE_PREFIX, delete_renamed, remove_partition_dir};
+use wire::protocol::Uuid;
+
 use super::data_dir::quarantine_dir;
-use crate::io::buffer::Buffer;
-use crate::io::fault::retry_on_exhaustion;
-use crate::io::{Io, OpenMode};
-use crate::log::PartitionId;
-use crate::log::maintenance::relocation::parse_staging_name;
-use crate::log::partition::directory::{self, DirContents, PartitionMetadataFile, fallback_name, parse_fallback_name};
-use crate::log::recovery::{Recovered, RecoveredLog, ReplayStep};
-use crate::log::segment::trash::Trash;
-use crate::log::segment::{Segment, SegmentName};
-use crate::metadata::image::MetadataImage;
-use crate::protocol::Uuid;
-use crate::shard::storage::data_dirs::FoundDir;
-use crate::shard::storage::removal::{PENDING_DELETE_PREFIX, delete_renamed, remove_partition_dir};
 
 /// The partition or topic that a directory belongs to.
 enum Owner {
@@ -585,10 +588,11 @@ pub(super) fn looks_like_partition(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use engine_metadata::metadata::MetadataRecord;
+    use engine_metadata::metadata::partitions::PartitionState;
+    use engine_storage::log::recovery::log_checkpoint::LogCheckpoint;
+
     use super::*;
-    use crate::log::recovery::log_checkpoint::LogCheckpoint;
-    use crate::metadata::MetadataRecord;
-    use crate::metadata::partitions::PartitionState;
 
     /// Regression test: an older topic's first drain was interrupted before writing `partition.metadata`, and a new
     /// topic of the same name had no records yet. The broker then failed to start.

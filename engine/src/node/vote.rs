@@ -13,12 +13,13 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use engine_control::controller::voters::AUTO_REPLACE_DISK;
+use engine_control::controller::{ControllerReply, ControllerRequest};
+use engine_control::quorum::member::Member;
+use engine_metadata::metadata::brokers::Voter;
+use wire::protocol::Uuid;
+
 use super::core::Core;
-use crate::controller::voters::AUTO_REPLACE_DISK;
-use crate::controller::{ControllerReply, ControllerRequest};
-use crate::metadata::brokers::Voter;
-use crate::protocol::Uuid;
-use crate::quorum::member::Member;
 
 /// Interval between checks of the vote, and between requests to restore it.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -13,8 +13,3 @@ pub mod log;
 pub mod remote;
 pub mod replication;
 pub mod shard;
-
-use engine_coordinator::{coordinator, fetching, sharing};
-use engine_metadata::metadata;
-use engine_runtime::{ids, io, limits, link, memory, stats, version};
-use wire::{protocol, record};

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use engine::link::frame::Sender;
-use engine::metadata::random_id;
-use engine::quorum::bootstrap::{BootstrapRecord, BootstrapWait, Bootstrapper, Hello, Identity};
+use engine_control::quorum::bootstrap::{BootstrapRecord, BootstrapWait, Bootstrapper, Hello, Identity};
+use engine_metadata::metadata::random_id;
+use engine_runtime::link::frame::Sender;
 
 use crate::cluster::{failing_seeds, frame_round_trip, seeds};
 use crate::rng::Rng;
@@ -240,5 +240,5 @@ fn planted_bugs_are_found() {
         ("late offer", offer_from_lost_disk_is_ignored_after_next_round),
         ("waiting", nodes_report_why_they_wait),
     ];
-    crate::cluster::assert_found(&engine::planted::Bug::BOOTSTRAP_BUGS, seeds(2_000), run_seed, &scenarios);
+    crate::cluster::assert_found(&engine_runtime::planted::Bug::BOOTSTRAP_BUGS, seeds(2_000), run_seed, &scenarios);
 }

@@ -4,13 +4,13 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use engine::io::sim::{Faults, World};
-use engine::io::{Class, Io, Stream};
-use engine::link::connection::{LINK_TIMEOUT, Outbox};
-use engine::link::field::{Decoder, Field};
-use engine::link::frame::{self, HEADER_BYTES, Sender};
-use engine::link::reader::FrameReader;
-use engine::replication::message::Message;
+use engine_runtime::io::sim::{Faults, World};
+use engine_runtime::io::{Class, Io, Stream};
+use engine_runtime::link::connection::{LINK_TIMEOUT, Outbox};
+use engine_runtime::link::field::{Decoder, Field};
+use engine_runtime::link::frame::{self, HEADER_BYTES, Sender};
+use engine_runtime::link::reader::FrameReader;
+use engine_storage::replication::message::Message;
 
 use crate::cluster::{encode_frame, ms};
 
@@ -113,7 +113,7 @@ fn derived_checksum_leaves_the_frame_unchanged() {
         batch[8..12].copy_from_slice(&(size as u32 - 12).to_be_bytes());
         batch[16] = 2;
         batch[17..21].copy_from_slice(&crc.to_be_bytes());
-        assert!(engine::record::batches(&batch).all(|batch| batch.is_ok_and(|batch| batch.crc_ok())));
+        assert!(wire::record::batches(&batch).all(|batch| batch.is_ok_and(|batch| batch.crc_ok())));
         batch
     };
     let sizes: [&[usize]; 6] = [&[100], &[70_000], &[], &[4_096], &[80, 5_000, 4_096, 90, 4_095, 9_000, 70], &[99; 50]];

@@ -19,9 +19,9 @@ use std::panic::catch_unwind;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::link::field::Field;
-use engine::link::frame::{self, Header, Sender};
-use engine::version::Version;
+use engine_runtime::link::field::Field;
+use engine_runtime::link::frame::{self, Header, Sender};
+use engine_runtime::version::Version;
 
 fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
@@ -54,15 +54,20 @@ fn frame_round_trip<M: Field>(sender: &Sender, message: &M) -> (Sender, M) {
 
 /// Plants each bug in turn and prints the seeds and scenarios that detect it. Panics if a bug goes undetected.
 #[cfg(feature = "planted")]
-fn assert_found(bugs: &[engine::planted::Bug], seeds: Range<u64>, run_seed: fn(u64), scenarios: &[(&str, fn())]) {
-    let mut missed: Vec<&engine::planted::Bug> = Vec::new();
+fn assert_found(
+    bugs: &[engine_runtime::planted::Bug],
+    seeds: Range<u64>,
+    run_seed: fn(u64),
+    scenarios: &[(&str, fn())],
+) {
+    let mut missed: Vec<&engine_runtime::planted::Bug> = Vec::new();
     for bug in bugs.iter().filter(|bug| std::env::var("BUG").ok().is_none_or(|only| only == format!("{bug:?}"))) {
-        engine::planted::plant(Some(*bug));
+        engine_runtime::planted::plant(Some(*bug));
         let seen: Vec<_> =
             scenarios.iter().filter(|(_, run)| catch_unwind(run).is_err()).map(|(name, _)| name).collect();
-        let wanted = engine::planted::max_detections().saturating_sub(seen.len());
+        let wanted = engine_runtime::planted::max_detections().saturating_sub(seen.len());
         let found: Vec<u64> = failing_seeds(seeds.clone(), run_seed).take(wanted).collect();
-        engine::planted::plant(None);
+        engine_runtime::planted::plant(None);
         println!("{bug:?}: {} of {} seeds, first {:?}; {seen:?}", found.len(), seeds.end - seeds.start, found.first());
         missed.extend((found.is_empty() && seen.is_empty()).then_some(bug));
     }

@@ -7,18 +7,18 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::controller::brokers::SuspectLogs;
-use engine::controller::sessions::SessionTiming;
-use engine::controller::{ControllerReply, ControllerRequest, MetadataLimits, NewTopic};
-use engine::io::Class;
-use engine::io::sim::{CrashKind, Faults, NodeId, World};
-use engine::limits::METADATA_ENTRY_BYTES;
-use engine::link::frame::Sender;
-use engine::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint, Voter};
-use engine::metadata::{MetadataImage, Settings};
-use engine::protocol::{ErrorCode, Uuid};
-use engine::quorum::member::{Member, MemberConfig};
-use engine::quorum::unsafe_recovery;
+use engine_control::controller::brokers::SuspectLogs;
+use engine_control::controller::sessions::SessionTiming;
+use engine_control::controller::{ControllerReply, ControllerRequest, MetadataLimits, NewTopic};
+use engine_control::quorum::member::{Member, MemberConfig};
+use engine_control::quorum::unsafe_recovery;
+use engine_metadata::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint, Voter};
+use engine_metadata::metadata::{MetadataImage, Settings};
+use engine_runtime::io::Class;
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_runtime::limits::METADATA_ENTRY_BYTES;
+use engine_runtime::link::frame::Sender;
+use wire::protocol::{ErrorCode, Uuid};
 
 mod dynamic;
 mod load;
@@ -711,7 +711,7 @@ fn unknown_peer_gets_no_response() {
 fn planted_bugs_are_found() {
     let scenario = acknowledged_change_survives_power_loss_and_failover;
     crate::cluster::assert_found(
-        &engine::planted::Bug::QUORUM_BUGS,
+        &engine_runtime::planted::Bug::QUORUM_BUGS,
         seeds(20),
         run_seed,
         &[

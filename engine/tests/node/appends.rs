@@ -4,11 +4,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::io::sim::{CrashKind, Faults, World};
 use engine::node::NodeConfig;
-use engine::protocol::{ErrorCode, Uuid};
-use engine::record::BatchBuilder;
-use engine::shard::message::{PartitionId, ProducePart, Read};
+use engine_runtime::io::sim::{CrashKind, Faults, World};
+use engine_storage::shard::message::{PartitionId, ProducePart, Read};
+use wire::protocol::{ErrorCode, Uuid};
+use wire::record::BatchBuilder;
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;
@@ -93,8 +93,8 @@ fn restart_recovers_with_fewer_cores_and_smaller_journal() {
             let read = Read { read_committed: false, max_bytes: 1, min_one_batch: true, parts };
             let part = broker.read_parts(read).remove(0);
             let records = part.records.concat();
-            let records = engine::record::batches(&records).next().expect("a batch").expect("a complete batch");
-            let record = engine::record::Records::new(records.records_section(), 1).next();
+            let records = wire::record::batches(&records).next().expect("a batch").expect("a complete batch");
+            let record = wire::record::Records::new(records.records_section(), 1).next();
             let record = record.expect("a record").expect("a complete record");
             assert!(record.value == Some(&value(partition, number)[..]), "{partition} at {number}");
         }

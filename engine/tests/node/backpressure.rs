@@ -4,10 +4,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::io::local::Notify;
-use engine::io::sim::{Faults, World};
-use engine::protocol::ErrorCode;
-use engine::shard::message::{Produce, ProducePart};
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::sim::{Faults, World};
+use engine_storage::shard::message::{Produce, ProducePart};
+use wire::protocol::ErrorCode;
 
 use crate::node::appends::batch;
 use crate::node::broker::{Broker, send_batches};

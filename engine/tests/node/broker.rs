@@ -3,19 +3,21 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest, NewTopic, TopicName};
-use engine::fetching::Observation;
-use engine::fetching::watch::Marks;
-use engine::io::local::Notify;
-use engine::io::sim::{CrashKind, NodeId, World};
 use engine::node::{Core, NodeConfig};
-use engine::protocol::ErrorCode;
-use engine::record::BatchBuilder;
-use engine::shard::exchange::PendingProduce;
-use engine::shard::message::{
+use engine_control::controller::{
+    ConfigChange, ConfigResource, ControllerReply, ControllerRequest, NewTopic, TopicName,
+};
+use engine_coordinator::fetching::Observation;
+use engine_coordinator::fetching::watch::Marks;
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::sim::{CrashKind, NodeId, World};
+use engine_storage::shard::exchange::PendingProduce;
+use engine_storage::shard::message::{
     EndTransactionMarker, ListOffset, ListedOffset, MarkerPart, PartitionId, Produce, ProducePart, Produced, Read,
     ReadFrom, ReadPart, Reply, Request, Verification, VerifyTransaction, Watcher,
 };
+use wire::protocol::ErrorCode;
+use wire::record::BatchBuilder;
 
 use super::test_node::TestNode;
 

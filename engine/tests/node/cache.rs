@@ -3,11 +3,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::io::sim::{Faults, World};
-use engine::memory::{Class, MemoryBudget};
 use engine::node::NodeConfig;
-use engine::protocol::ErrorCode;
-use engine::record::BatchBuilder;
+use engine_runtime::io::sim::{Faults, World};
+use engine_runtime::memory::{Class, MemoryBudget};
+use wire::protocol::ErrorCode;
+use wire::record::BatchBuilder;
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;

@@ -3,11 +3,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::io::sim::{CrashKind, Faults, NodeId, World};
-use engine::metadata::Settings;
 use engine::node::NodeConfig;
-use engine::protocol::ErrorCode;
-use engine::record::BatchBuilder;
+use engine_metadata::metadata::Settings;
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use wire::protocol::ErrorCode;
+use wire::record::BatchBuilder;
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::record::control::parse_marker;
-use engine::record::{BatchView, batches};
-use engine::shard::message::ReadPart;
+use engine_storage::shard::message::ReadPart;
+use wire::record::control::parse_marker;
+use wire::record::{BatchView, batches};
 
 /// Calls `visit` for each fetched batch that Kafka's consumer processes with `isolation.level=read_committed`, skipping
 /// markers and aborted batches. Includes empty batches that compaction kept for producer state. Returns the next fetch
@@ -36,7 +36,7 @@ pub(crate) fn each_committed(part: &ReadPart, mut offset: i64, mut visit: impl F
 pub(crate) fn consume_committed(part: &ReadPart, offset: i64, values: &mut BTreeMap<i64, String>) -> i64 {
     each_committed(part, offset, |batch| {
         if batch.record_count() > 0 {
-            let mut records = engine::record::Records::new(batch.records_section(), 1);
+            let mut records = wire::record::Records::new(batch.records_section(), 1);
             let record = records.next().expect("one record").expect("a whole record");
             let value = String::from_utf8(record.value.expect("a value").to_vec()).expect("text");
             values.insert(batch.base_offset(), value);

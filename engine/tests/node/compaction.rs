@@ -11,12 +11,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::io::sim::{CrashKind, Faults, NodeId, World};
-use engine::metadata::Settings;
 use engine::node::{BypassPolicy, NodeConfig};
-use engine::protocol::ErrorCode;
-use engine::record::{BatchBuilder, BatchFilter, Codec};
-use engine::shard::message::{DeleteRecords, ProducePart, Read, Request, Verification, VerificationGuard};
+use engine_metadata::metadata::Settings;
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_storage::shard::message::{DeleteRecords, ProducePart, Read, Request, Verification, VerificationGuard};
+use wire::protocol::ErrorCode;
+use wire::record::{BatchBuilder, BatchFilter, Codec};
 
 use crate::node::broker::Broker;
 use crate::node::committed::each_committed;
@@ -78,7 +78,7 @@ fn a_small_log_is_compacted_too() {
         min_one_batch: true,
         parts: vec![broker.read_from(0, 0)],
     });
-    let records = first[0].records.iter().flat_map(|bytes| engine::record::batches(bytes)).flatten();
+    let records = first[0].records.iter().flat_map(|bytes| wire::record::batches(bytes)).flatten();
     let left = records.filter(|batch| batch.base_offset() < 100).map(|batch| batch.record_count()).sum::<i32>();
     assert_eq!(left, 0, "compaction must remove all records of deleted keys");
 }
@@ -230,7 +230,7 @@ impl Workload {
             offset = each_committed(&part, from, |batch| {
                 assert!(batch.crc_ok() && batch.last_offset() >= from, "{partition}: a batch before {from}");
                 last_sequences.insert(batch.producer_id(), batch.last_sequence());
-                let visit = |record: &engine::record::Record<'_>, at: i64| {
+                let visit = |record: &wire::record::Record<'_>, at: i64| {
                     let (key, value) = (record.key.expect("a key")[0], record.value.map(<[u8]>::to_vec));
                     if at >= from {
                         let at_ms = self.logs[&partition][&at].at_ms;
@@ -408,7 +408,7 @@ fn deleted_key_in_oversized_batch_does_not_reappear() {
         let part = broker.read_parts(read).remove(0);
         assert_eq!(part.error, ErrorCode::None);
         offset = each_committed(&part, offset, |batch| {
-            let visit = |record: &engine::record::Record<'_>, _| {
+            let visit = |record: &wire::record::Record<'_>, _| {
                 latest.insert(record.key.expect("a key")[0], record.value.map(<[u8]>::len));
             };
             futures_lite::future::block_on(unpacked.for_each(batch, 64 << 20, &async |_| {}, visit)).expect("readable");
@@ -454,7 +454,7 @@ fn offsets_after_compaction(broker: &Broker, offsets: std::ops::Range<i64>) -> V
         let part = broker.read_parts(read).remove(0);
         assert_eq!(part.error, ErrorCode::None);
         next = each_committed(&part, next, |batch| {
-            let visit = |_: &engine::record::Record<'_>, offset| left.push(offset);
+            let visit = |_: &wire::record::Record<'_>, offset| left.push(offset);
             futures_lite::future::block_on(BatchFilter::default().for_each(batch, 64 << 20, &async |_| {}, visit))
                 .expect("readable");
         });
@@ -536,7 +536,7 @@ fn compacted_logs_have_the_latest_value_of_each_key() {
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {
-    use engine::planted::{Bug, plant};
+    use engine_runtime::planted::{Bug, plant};
     for bug in [
         Bug::TombstoneBeforeItsHorizon,
         Bug::CompactedBeforeFlush,
@@ -546,7 +546,7 @@ fn planted_bugs_are_found() {
     ] {
         plant(Some(bug));
         let failing = (0..20).filter(|seed| std::panic::catch_unwind(|| run_seed(*seed)).is_err());
-        let found = failing.take(engine::planted::max_detections()).count()
+        let found = failing.take(engine_runtime::planted::max_detections()).count()
             + usize::from(std::panic::catch_unwind(commit_after_compacted_abort_takes_effect).is_err());
         plant(None);
         println!("{bug:?}: {found} of 20");

@@ -12,14 +12,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::inspect;
-use engine::io::Io;
-use engine::io::sim::{CrashKind, Faults, NodeId, World};
-use engine::metadata::Settings;
 use engine::node::NodeConfig;
-use engine::protocol::ErrorCode;
-use engine::record::{BatchBuilder, batches};
-use engine::shard::message::Read;
-use engine::stats::HousekeepingStats;
+use engine_metadata::metadata::Settings;
+use engine_runtime::io::Io;
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_runtime::stats::HousekeepingStats;
+use engine_storage::shard::message::Read;
+use wire::protocol::ErrorCode;
+use wire::record::{BatchBuilder, batches};
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;
@@ -498,7 +498,7 @@ fn scrub_counts_corrupt_ranges() {
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {
-    use engine::planted::Bug;
+    use engine_runtime::planted::Bug;
     crate::node::assert_found(&[
         (Bug::NextFileUnannounced, lost_or_truncated_journal_file_is_reported),
         (Bug::ShortFileIsTornEnd, lost_or_truncated_journal_file_is_reported),

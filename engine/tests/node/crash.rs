@@ -9,14 +9,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::controller::{ControllerRequest, NewTopic};
-use engine::io::Io;
-use engine::io::local::Notify;
-use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::node::{BypassPolicy, Core, NodeConfig};
-use engine::protocol::ErrorCode;
-use engine::record::{BatchBuilder, batches};
-use engine::shard::message::{PartitionId, Produce, ProducePart, Read, ReadFrom, Reply, Request};
+use engine_control::controller::{ControllerRequest, NewTopic};
+use engine_runtime::io::Io;
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_storage::shard::message::{PartitionId, Produce, ProducePart, Read, ReadFrom, Reply, Request};
+use wire::protocol::ErrorCode;
+use wire::record::{BatchBuilder, batches};
 
 use crate::node::broker::send_batches;
 use crate::node::test_node::TestNode;
@@ -50,7 +50,7 @@ impl CrashTest {
                 create_topic(&core).await;
                 for partition in 0..PARTITIONS {
                     let client = produce_forever(core.io().clone(), core.clone(), history.clone(), partition);
-                    core.io().spawn(engine::io::Class::Foreground, client);
+                    core.io().spawn(engine_runtime::io::Class::Foreground, client);
                 }
             }
         })
@@ -116,7 +116,7 @@ fn collect(bytes: &Bytes, values: &mut BTreeMap<i64, String>) {
         let batch = batch.expect("whole batches");
         assert!(batch.crc_ok());
         let records = batch.records_section();
-        let record = engine::record::Records::new(records, 1).next().expect("one record").expect("a whole record");
+        let record = wire::record::Records::new(records, 1).next().expect("one record").expect("a whole record");
         let value = String::from_utf8(record.value.expect("a value").to_vec()).expect("text");
         values.insert(batch.base_offset(), value);
     }

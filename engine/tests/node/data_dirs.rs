@@ -4,14 +4,14 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest, NewTopic};
-use engine::io::sim::{CrashKind, Faults, NodeId, World};
-use engine::metadata::Settings;
-use engine::metadata::cordon::CORDONED_LOG_DIRS;
 use engine::node::NodeConfig;
-use engine::protocol::ErrorCode;
-use engine::record::BatchBuilder;
-use engine::shard::message::{PartitionId, Read, Reply, Request};
+use engine_control::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest, NewTopic};
+use engine_metadata::metadata::Settings;
+use engine_metadata::metadata::cordon::CORDONED_LOG_DIRS;
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_storage::shard::message::{PartitionId, Read, Reply, Request};
+use wire::protocol::ErrorCode;
+use wire::record::BatchBuilder;
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;
@@ -482,5 +482,5 @@ fn concurrent_moves_do_not_overfill_target() {
 #[test]
 fn planted_bugs_are_found() {
     let case = leftover_move_source_is_ignored;
-    crate::node::assert_found(&[(engine::planted::Bug::OlderDirectoryWins, case)]);
+    crate::node::assert_found(&[(engine_runtime::planted::Bug::OlderDirectoryWins, case)]);
 }

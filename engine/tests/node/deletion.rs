@@ -3,9 +3,9 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::io::sim::{CrashKind, Faults, World};
-use engine::protocol::ErrorCode;
-use engine::shard::message::{DeleteRecords, ProducePart, Read, Reply, Request};
+use engine_runtime::io::sim::{CrashKind, Faults, World};
+use engine_storage::shard::message::{DeleteRecords, ProducePart, Read, Reply, Request};
+use wire::protocol::ErrorCode;
 
 use crate::node::appends::batch;
 use crate::node::broker::Broker;

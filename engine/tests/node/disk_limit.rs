@@ -5,14 +5,14 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::controller::{ControllerRequest, NewTopic, TopicName};
-use engine::io::sim::{CrashKind, Faults, NodeId, World};
-use engine::limits::CHECKPOINT_RESERVE_BYTES;
-use engine::metadata::Settings;
 use engine::node::{MaxDisk, NodeConfig};
-use engine::protocol::ErrorCode;
-use engine::record::BatchBuilder;
-use engine::shard::message::{PartitionId, Reply, Request};
+use engine_control::controller::{ControllerRequest, NewTopic, TopicName};
+use engine_metadata::metadata::Settings;
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_runtime::limits::CHECKPOINT_RESERVE_BYTES;
+use engine_storage::shard::message::{PartitionId, Reply, Request};
+use wire::protocol::ErrorCode;
+use wire::record::BatchBuilder;
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;

@@ -12,13 +12,13 @@ use std::fmt::Write;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use engine::io::sim::{Faults, World};
-use engine::link::golden::{self, Samples};
-use engine::metadata::acls::{Operation, PatternType, Permission, ResourceType};
-use engine::metadata::features::FEATURES;
 use engine::node::{JournalLocation, NodeConfig};
-use engine::protocol::ErrorCode;
-use engine::version::Version;
+use engine_metadata::metadata::acls::{Operation, PatternType, Permission, ResourceType};
+use engine_metadata::metadata::features::FEATURES;
+use engine_runtime::io::sim::{Faults, World};
+use engine_runtime::link::golden::{self, Samples};
+use engine_runtime::version::Version;
+use wire::protocol::ErrorCode;
 
 use crate::node::journal_dir::start_error;
 use crate::node::test_node::TestNode;

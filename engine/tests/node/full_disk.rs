@@ -4,32 +4,32 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::coordinator::group::{GroupReply, GroupRequest};
-use engine::coordinator::{self, CoordinatorKind};
-use engine::io::local::Notify;
-use engine::io::sim::{CrashKind, Faults, World};
-use engine::metadata::Settings;
 use engine::node::coordinators::{call, ensure_topic};
 use engine::node::{BypassPolicy, NodeConfig};
-use engine::protocol::ErrorCode;
-use engine::protocol::messages::offset_commit::{
+use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
+use engine_coordinator::coordinator::{self, CoordinatorKind};
+use engine_metadata::metadata::Settings;
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::sim::{CrashKind, Faults, World};
+use engine_storage::shard::message::{PartitionId, ProducePart, Reply, Request};
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
-use engine::record::BatchBuilder;
-use engine::shard::message::{PartitionId, ProducePart, Reply, Request};
+use wire::record::BatchBuilder;
 
 use crate::node::broker::{Broker, send_batches};
 use crate::node::test_node::TestNode;
 
 const PARTITIONS: i32 = 3;
 
-fn start(world: Rc<World>, node: engine::io::sim::NodeId, shards: usize, journal_bytes: u64) -> Broker {
+fn start(world: Rc<World>, node: engine_runtime::io::sim::NodeId, shards: usize, journal_bytes: u64) -> Broker {
     start_with(world, node, shards, journal_bytes, 64 << 20)
 }
 
 fn start_with(
     world: Rc<World>,
-    node: engine::io::sim::NodeId,
+    node: engine_runtime::io::sim::NodeId,
     shards: usize,
     journal_bytes: u64,
     memory_bytes: u64,
@@ -153,7 +153,7 @@ fn start_beyond_the_reserve_names_the_remedy_and_loses_nothing() {
 }
 
 /// Returns the bytes that each core has reserved for the next startup.
-fn reserves(world: &World, node: engine::io::sim::NodeId) -> Vec<u64> {
+fn reserves(world: &World, node: engine_runtime::io::sim::NodeId) -> Vec<u64> {
     let files = world.files(node);
     files.into_iter().filter(|(path, _)| path.ends_with("reserve")).map(|(_, len)| len).collect()
 }
@@ -347,7 +347,7 @@ fn producers_lose_their_quota_when_another_program_takes_the_space() {
 const DISKS: [&str; 2] = ["/one", "/two"];
 
 /// Starts a two-core broker with a data directory on each of two disks.
-fn start_on_two_disks(world: &Rc<World>, node: engine::io::sim::NodeId) -> Broker {
+fn start_on_two_disks(world: &Rc<World>, node: engine_runtime::io::sim::NodeId) -> Broker {
     let data_dirs = DISKS.map(Into::into).to_vec();
     let config = NodeConfig { data_dirs, journal_bytes: 32 << 20, ..TestNode::config(2) };
     let broker = Broker::start(world.clone(), node, config, 8, &[]);

@@ -3,10 +3,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::io::sim::{Faults, World};
-use engine::protocol::ErrorCode;
-use engine::record::BatchBuilder;
-use engine::shard::message::PartitionId;
+use engine_runtime::io::sim::{Faults, World};
+use engine_storage::shard::message::PartitionId;
+use wire::protocol::ErrorCode;
+use wire::record::BatchBuilder;
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;

@@ -6,16 +6,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::controller::remote::RemoteRestore;
-use engine::controller::{ControllerReply, ControllerRequest, NewTopic};
-use engine::io::sim::store::SimStore;
-use engine::io::sim::{CrashKind, Faults, World};
-use engine::metadata::Settings;
-use engine::metadata::remote::RemotePointer;
 use engine::node::NodeConfig;
-use engine::protocol::{ErrorCode, Uuid};
-use engine::record::{BatchBuilder, batches, crc};
-use engine::shard::message::{PartitionId, Read};
+use engine_control::controller::remote::RemoteRestore;
+use engine_control::controller::{ControllerReply, ControllerRequest, NewTopic};
+use engine_metadata::metadata::Settings;
+use engine_metadata::metadata::remote::RemotePointer;
+use engine_runtime::io::sim::store::SimStore;
+use engine_runtime::io::sim::{CrashKind, Faults, World};
+use engine_storage::shard::message::{PartitionId, Read};
+use wire::protocol::{ErrorCode, Uuid};
+use wire::record::{BatchBuilder, batches, crc};
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;

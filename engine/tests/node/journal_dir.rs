@@ -6,12 +6,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::io::OpenMode;
-use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::node::{JournalLocation, NodeConfig, node_mailboxes};
-use engine::protocol::ErrorCode;
-use engine::record::BatchBuilder;
-use engine::shard::message::Read;
+use engine_runtime::io::OpenMode;
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_storage::shard::message::Read;
+use wire::protocol::ErrorCode;
+use wire::record::BatchBuilder;
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;

@@ -3,11 +3,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::io::sim::{CrashKind, Faults, NodeId, World};
-use engine::limits::JOURNAL_FILES;
 use engine::node::{MaxDisk, NodeConfig};
-use engine::protocol::ErrorCode;
-use engine::record::BatchBuilder;
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_runtime::limits::JOURNAL_FILES;
+use wire::protocol::ErrorCode;
+use wire::record::BatchBuilder;
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;

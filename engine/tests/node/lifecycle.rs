@@ -19,17 +19,17 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::controller::{ControllerRequest, NewTopic};
-use engine::io::local::Notify;
-use engine::io::sim::{CrashKind, Faults, World};
-use engine::io::{Class, Io};
-use engine::metadata::Settings;
 use engine::node::{BypassPolicy, Core, NodeConfig};
-use engine::protocol::ErrorCode;
-use engine::record::{BatchBuilder, BatchView, Records, batches};
-use engine::shard::message::{
+use engine_control::controller::{ControllerRequest, NewTopic};
+use engine_metadata::metadata::Settings;
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::sim::{CrashKind, Faults, World};
+use engine_runtime::io::{Class, Io};
+use engine_storage::shard::message::{
     DeleteRecords, PartitionId, Produce, ProducePart, Read, ReadFrom, ReadPart, Reply, Request,
 };
+use wire::protocol::ErrorCode;
+use wire::record::{BatchBuilder, BatchView, Records, batches};
 
 use crate::node::broker::send_batches;
 use crate::node::test_node::TestNode;
@@ -646,18 +646,18 @@ async fn create_topic(core: &Core, rules: CleanupRules) {
 
 /// Returns the seeds in `0..seeds` that detect `bug`.
 #[cfg(feature = "planted")]
-fn found(bug: engine::planted::Bug, seeds: u64) -> Vec<u64> {
-    engine::planted::plant(Some(bug));
+fn found(bug: engine_runtime::planted::Bug, seeds: u64) -> Vec<u64> {
+    engine_runtime::planted::plant(Some(bug));
     let sees = |seed: &u64| std::panic::catch_unwind(|| run_seed(*seed, 8)).is_err();
-    let found = (0..seeds).filter(sees).take(engine::planted::max_detections()).collect();
-    engine::planted::plant(None);
+    let found = (0..seeds).filter(sees).take(engine_runtime::planted::max_detections()).collect();
+    engine_runtime::planted::plant(None);
     found
 }
 
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {
-    use engine::planted::Bug;
+    use engine_runtime::planted::Bug;
     let seeds = 200;
     let only = std::env::var("BUG").ok();
     let bugs = [

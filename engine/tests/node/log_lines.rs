@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::io::sim::{Faults, NodeId, World};
 use engine::node::NodeConfig;
-use engine::protocol::ErrorCode;
-use engine::record::BatchBuilder;
-use engine::shard::message::Read;
+use engine_runtime::io::sim::{Faults, NodeId, World};
+use engine_storage::shard::message::Read;
 use testkit::CapturedLog;
+use wire::protocol::ErrorCode;
+use wire::record::BatchBuilder;
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;

@@ -3,12 +3,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::io::sim::{Faults, World};
-use engine::metadata::Settings;
 use engine::node::NodeConfig;
-use engine::protocol::ErrorCode;
-use engine::record::BatchBuilder;
-use engine::shard::message::{DeleteRecords, Request};
+use engine_metadata::metadata::Settings;
+use engine_runtime::io::sim::{Faults, World};
+use engine_storage::shard::message::{DeleteRecords, Request};
+use wire::protocol::ErrorCode;
+use wire::record::BatchBuilder;
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;

@@ -39,11 +39,11 @@ mod written;
 
 /// Asserts that each test case fails when its bug is planted.
 #[cfg(feature = "planted")]
-fn assert_found(cases: &[(engine::planted::Bug, fn())]) {
+fn assert_found(cases: &[(engine_runtime::planted::Bug, fn())]) {
     let is_missed = |(bug, case): &&(_, fn())| {
-        engine::planted::plant(Some(*bug));
+        engine_runtime::planted::plant(Some(*bug));
         let is_missed = std::panic::catch_unwind(case).is_ok();
-        engine::planted::plant(None);
+        engine_runtime::planted::plant(None);
         is_missed
     };
     let missed: Vec<_> = cases.iter().filter(is_missed).map(|(bug, _)| bug).collect();

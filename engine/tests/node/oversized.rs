@@ -3,13 +3,13 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::io::local::Notify;
-use engine::io::sim::{Faults, World};
-use engine::metadata::Settings;
 use engine::node::{BypassPolicy, NodeConfig};
-use engine::protocol::ErrorCode;
-use engine::record::{BatchBuilder, Codec, TimestampType, batches};
-use engine::shard::message::{Produce, ProducePart, Read, ReadPart};
+use engine_metadata::metadata::Settings;
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::sim::{Faults, World};
+use engine_storage::shard::message::{Produce, ProducePart, Read, ReadPart};
+use wire::protocol::ErrorCode;
+use wire::record::{BatchBuilder, Codec, TimestampType, batches};
 
 use crate::node::broker::{Broker, send_batches};
 use crate::node::test_node::TestNode;

@@ -5,15 +5,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::io::local::Notify;
-use engine::io::sim::{Faults, World};
-use engine::io::{Class, TIME_SLICE};
-use engine::memory::Class as Memory;
 use engine::node::{Core, NodeConfig};
-use engine::protocol::ErrorCode;
-use engine::record::batch::HEADER_SIZE;
-use engine::record::{BatchBuilder, Codec, TimestampType, batches};
-use engine::shard::message::{Produce, ProducePart, Produced, Read};
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::sim::{Faults, World};
+use engine_runtime::io::{Class, TIME_SLICE};
+use engine_runtime::memory::Class as Memory;
+use engine_storage::shard::message::{Produce, ProducePart, Produced, Read};
+use wire::protocol::ErrorCode;
+use wire::record::batch::HEADER_SIZE;
+use wire::record::{BatchBuilder, Codec, TimestampType, batches};
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;

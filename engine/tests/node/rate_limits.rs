@@ -4,13 +4,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::io::sim::store::SimStore;
-use engine::io::sim::{Faults, World};
-use engine::metadata::Settings;
 use engine::node::NodeConfig;
-use engine::protocol::ErrorCode;
-use engine::record::BatchBuilder;
-use engine::shard::message::{Reply, Request};
+use engine_metadata::metadata::Settings;
+use engine_runtime::io::sim::store::SimStore;
+use engine_runtime::io::sim::{Faults, World};
+use engine_storage::shard::message::{Reply, Request};
+use wire::protocol::ErrorCode;
+use wire::record::BatchBuilder;
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;

@@ -2,10 +2,10 @@
 
 use std::rc::Rc;
 
-use engine::io::sim::{Faults, World};
-use engine::protocol::ErrorCode;
-use engine::record::batches;
-use engine::shard::message::{ProducePart, Read, ReadFrom};
+use engine_runtime::io::sim::{Faults, World};
+use engine_storage::shard::message::{ProducePart, Read, ReadFrom};
+use wire::protocol::ErrorCode;
+use wire::record::batches;
 
 use crate::node::appends::batch;
 use crate::node::broker::Broker;

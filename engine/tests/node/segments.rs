@@ -7,13 +7,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::inspect;
-use engine::io::Class;
-use engine::io::sim::{CrashKind, Faults, NodeId, World};
-use engine::metadata::Settings;
 use engine::node::NodeConfig;
-use engine::protocol::ErrorCode;
-use engine::record::{BatchBuilder, Codec, batches};
-use engine::shard::message::{ProducePart, Read, Reply, Request, Verification};
+use engine_metadata::metadata::Settings;
+use engine_runtime::io::Class;
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_storage::shard::message::{ProducePart, Read, Reply, Request, Verification};
+use wire::protocol::ErrorCode;
+use wire::record::{BatchBuilder, Codec, batches};
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;
@@ -536,7 +536,7 @@ fn stale_journal_does_not_restore_truncated_records() {
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {
-    use engine::planted::Bug;
+    use engine_runtime::planted::Bug;
     let of_power = truncation_is_atomic_under_power_loss;
     let of_bounds = compaction_bounds_survive_power_loss;
     crate::node::assert_found(&[

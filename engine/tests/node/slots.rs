@@ -2,11 +2,11 @@
 
 use std::rc::Rc;
 
-use engine::io::local::Notify;
-use engine::io::sim::{CrashKind, Faults, World};
-use engine::protocol::ErrorCode;
-use engine::record::BatchBuilder;
-use engine::shard::message::{ListOffset, ProducePart, Read, Reply, Request};
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::sim::{CrashKind, Faults, World};
+use engine_storage::shard::message::{ListOffset, ProducePart, Read, Reply, Request};
+use wire::protocol::ErrorCode;
+use wire::record::BatchBuilder;
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;

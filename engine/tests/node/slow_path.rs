@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::controller::{ControllerRequest, NewTopic};
-use engine::io::TIME_SLICE;
-use engine::io::local::Notify;
-use engine::io::sim::{Faults, World};
 use engine::node::Core;
-use engine::protocol::ErrorCode;
-use engine::record::{BatchBuilder, Codec};
-use engine::shard::message::{Origin, PartitionId, Produce, ProducePart};
+use engine_control::controller::{ControllerRequest, NewTopic};
+use engine_runtime::io::TIME_SLICE;
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::sim::{Faults, World};
+use engine_storage::shard::message::{Origin, PartitionId, Produce, ProducePart};
+use wire::protocol::ErrorCode;
+use wire::record::{BatchBuilder, Codec};
 
 use crate::node::broker::send_batches;
 use crate::node::test_node::TestNode;

@@ -6,10 +6,10 @@ use std::rc::Rc;
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use engine::io::sim::{NodeId, World};
-use engine::limits::DELETION_STEP_BYTES;
-use engine::metadata::Settings;
 use engine::node::{BypassPolicy, Core, JournalLocation, NodeConfig, node_mailboxes, start};
+use engine_metadata::metadata::Settings;
+use engine_runtime::io::sim::{NodeId, World};
+use engine_runtime::limits::DELETION_STEP_BYTES;
 
 /// Enables log output if `CORELOG_LOG` holds a filter.
 fn init_logging() {

@@ -8,19 +8,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::controller::{ControllerRequest, NewTopic};
-use engine::coordinator::transaction::{TransactionReply, TransactionRequest};
-use engine::coordinator::{self, Producer, TRANSACTION_TOPIC, partition_of};
-use engine::io::local::Notify;
-use engine::io::sim::{CrashKind, Faults, NodeId, World};
-use engine::io::{Class, Io};
 use engine::node::{Core, NodeConfig};
-use engine::protocol::ErrorCode;
-use engine::record::BatchBuilder;
-use engine::shard::message::{
+use engine_control::controller::{ControllerRequest, NewTopic};
+use engine_coordinator::coordinator::transaction::{TransactionReply, TransactionRequest};
+use engine_coordinator::coordinator::{self, Producer, TRANSACTION_TOPIC, partition_of};
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_runtime::io::{Class, Io};
+use engine_storage::shard::message::{
     ListOffset, PartitionId, Produce, ProducePart, Read, ReadFrom, Reply, Request, Verification, VerificationGuard,
     VerifyTransaction,
 };
+use wire::protocol::ErrorCode;
+use wire::record::BatchBuilder;
 
 use crate::node::broker::send_batches;
 use crate::node::committed::consume_committed;

@@ -9,17 +9,17 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::io::Io;
-use engine::io::local::poll_now;
-use engine::io::sim::{CrashKind, Faults, NodeId, World};
-use engine::metadata::Settings;
 use engine::node::{BypassPolicy, NodeConfig};
-use engine::protocol::ErrorCode;
-use engine::record::BatchBuilder;
-use engine::shard::message::{
+use engine_metadata::metadata::Settings;
+use engine_runtime::io::Io;
+use engine_runtime::io::local::poll_now;
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_storage::shard::message::{
     EndTransactionMarker, MarkerPart, ProducePart, Read, ReadFrom, ReadPart, Reply, Request, Verification,
     VerificationGuard,
 };
+use wire::protocol::ErrorCode;
+use wire::record::BatchBuilder;
 
 use crate::node::broker::Broker;
 use crate::node::committed::consume_committed;
@@ -266,7 +266,7 @@ fn lost_abort_marker_does_not_let_the_next_commit_decide() {
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_in_the_recovery_of_extents_are_found() {
-    use engine::planted::Bug;
+    use engine_runtime::planted::Bug;
     crate::node::assert_found(&[(Bug::LostMarkerForgotten, lost_abort_marker_does_not_let_the_next_commit_decide)]);
     let bugs = [Bug::ExtentProducersNotCheckpointed, Bug::ExtentAbortsForgotten];
     crate::node::assert_found(&bugs.map(|bug| (bug, transactions_in_extents_survive_repeated_crashes as fn())));
@@ -431,7 +431,7 @@ fn ended_transactions_release_memory_on_idle_broker() {
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {
-    use engine::planted::{Bug, plant};
+    use engine_runtime::planted::{Bug, plant};
     for bug in [
         Bug::MarkerOfPreviousEpochAccepted,
         Bug::StableOffsetAheadOfOpenTransaction,

@@ -4,13 +4,13 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::io::OpenMode;
-use engine::io::sim::{CrashKind, Faults, World};
-use engine::metadata::Settings;
 use engine::node::{MaxDisk, NodeConfig};
-use engine::protocol::ErrorCode;
-use engine::record::BatchBuilder;
-use engine::shard::message::{Read, Request};
+use engine_metadata::metadata::Settings;
+use engine_runtime::io::OpenMode;
+use engine_runtime::io::sim::{CrashKind, Faults, World};
+use engine_storage::shard::message::{Read, Request};
+use wire::protocol::ErrorCode;
+use wire::record::BatchBuilder;
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;

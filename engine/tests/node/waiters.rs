@@ -2,8 +2,8 @@
 
 use std::rc::Rc;
 
-use engine::io::sim::{Faults, World};
-use engine::record::BatchBuilder;
+use engine_runtime::io::sim::{Faults, World};
+use wire::record::BatchBuilder;
 
 use crate::node::broker::Broker;
 use crate::node::test_node::TestNode;

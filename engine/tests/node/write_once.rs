@@ -7,14 +7,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::io::Class;
-use engine::io::buffer::copied_bytes;
-use engine::io::local::Notify;
-use engine::io::sim::{CrashKind, Faults, NodeId, World};
 use engine::node::{BypassPolicy, NodeConfig};
-use engine::protocol::ErrorCode;
-use engine::record::{BatchBuilder, BatchView, batches};
-use engine::shard::message::{Produce, ProducePart, Read};
+use engine_runtime::io::Class;
+use engine_runtime::io::buffer::copied_bytes;
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_storage::shard::message::{Produce, ProducePart, Read};
+use wire::protocol::ErrorCode;
+use wire::record::{BatchBuilder, BatchView, batches};
 
 use crate::node::broker::{Broker, send_batches};
 use crate::node::test_node::TestNode;
@@ -262,7 +262,7 @@ fn corrupt_extent_loses_only_its_own_batches() {
     let path = std::path::Path::new("/data/t-0/00000000000000000000.log");
     let mut content = world.file_content(node, path).expect("the segment exists");
     let mut foreign = batch(99).finish();
-    engine::record::batch::set_base_offset(&mut foreign, 5);
+    wire::record::batch::set_base_offset(&mut foreign, 5);
     content[5 * foreign.len()..6 * foreign.len()].copy_from_slice(&foreign);
     world.put_file(node, path, &content);
     let verify =
@@ -356,7 +356,7 @@ fn broker_restarts_on_a_full_disk_with_extents_that_no_checkpoint_covers() {
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bypass_bugs_are_found() {
-    use engine::planted::Bug;
+    use engine_runtime::planted::Bug;
     let bugs = [Bug::DirectWriteDropsLastBlock, Bug::RollCutsUnsettledWrite];
     crate::node::assert_found(&[(Bug::ExtentBeforeCheckpoint, startup_copies_no_extents)]);
     crate::node::assert_found(&bugs.map(|bug| (bug, acknowledged_batches_survive_power_loss_across_rolls as fn())));

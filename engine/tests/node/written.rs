@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::io::sim::{CrashKind, Faults, NodeId, World};
-use engine::metadata::Settings;
 use engine::node::{Core, NodeConfig};
-use engine::protocol::ErrorCode;
-use engine::record::{BatchBuilder, batches};
-use engine::shard::message::{
+use engine_metadata::metadata::Settings;
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_storage::shard::message::{
     EndTransactionMarker, MarkerPart, PartitionId, ProducePart, Read, ReadFrom, ReadPart, Reply, Request, Verification,
     VerifyTransaction,
 };
+use wire::protocol::ErrorCode;
+use wire::record::{BatchBuilder, batches};
 
 use super::broker::Broker;
 use super::committed::consume_committed;

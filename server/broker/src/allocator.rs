@@ -9,8 +9,8 @@
 use std::alloc::{GlobalAlloc, Layout};
 use std::ptr::null_mut;
 
-use engine::costs::{Cost, Gauge};
 use mimalloc::MiMalloc;
+use wire::costs::{Cost, Gauge};
 
 /// Largest allocation served by mimalloc, in bytes; larger ones use `mmap`.
 ///

@@ -2,8 +2,8 @@
 //!
 //! No property has a default, so a row that omits one does not compile.
 
-use engine::metadata::brokers::EndpointType;
-use engine::protocol::ApiKey;
+use engine_metadata::metadata::brokers::EndpointType;
+use wire::protocol::ApiKey;
 
 /// How a request runs, relative to the later requests of its connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

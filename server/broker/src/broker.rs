@@ -12,27 +12,27 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use engine::io::Io;
-use engine::io::local::Notify;
-use engine::limits::{
+use engine::node::remote_admin::RemoteAdmin;
+use engine::node::{Core, NodeConfig};
+use engine_coordinator::sharing::session::ShareSessions;
+use engine_metadata::metadata;
+use engine_metadata::metadata::brokers::Endpoint;
+use engine_metadata::metadata::configs::broker_configs::{BrokerValues, Settings};
+use engine_metadata::metadata::image::LocalImage;
+use engine_metadata::metadata::image::MetadataImage;
+use engine_metadata::metadata::slots::Role;
+use engine_runtime::io::Io;
+use engine_runtime::io::local::Notify;
+use engine_runtime::limits::{
     CONNECTION_BYTES, CONNECTIONS_PER_CORE, RUNTIME_DESCRIPTORS, TLS_CONNECTION_BYTES, log_descriptors,
     max_unauthenticated_peers,
 };
-use engine::link::frame::Sender;
-use engine::memory::max_connections;
-use engine::memory::{Class as Memory, SpareMemory};
-use engine::metadata;
-use engine::metadata::brokers::Endpoint;
-use engine::metadata::configs::broker_configs::{BrokerValues, Settings};
-use engine::metadata::image::LocalImage;
-use engine::metadata::image::MetadataImage;
-use engine::metadata::slots::Role;
-use engine::node::remote_admin::RemoteAdmin;
-use engine::node::{Core, NodeConfig};
-use engine::protocol::MAX_ELEMENTS;
-use engine::shard::SubjectIds;
-use engine::sharing::session::ShareSessions;
-use engine::stats::CoreStats;
+use engine_runtime::link::frame::Sender;
+use engine_runtime::memory::max_connections;
+use engine_runtime::memory::{Class as Memory, SpareMemory};
+use engine_runtime::stats::CoreStats;
+use engine_storage::shard::SubjectIds;
+use wire::protocol::MAX_ELEMENTS;
 
 use crate::http_memory::HttpMemory;
 use crate::large_requests::LargeRequestPool;

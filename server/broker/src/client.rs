@@ -6,12 +6,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::fetching::FetchPartitions;
-use engine::io::Instant;
-use engine::io::local::Notify;
-use engine::memory::Loan;
-use engine::metadata::acls::Subject;
-use engine::metadata::brokers::EndpointType;
+use engine_coordinator::fetching::FetchPartitions;
+use engine_metadata::metadata::acls::Subject;
+use engine_metadata::metadata::brokers::EndpointType;
+use engine_runtime::io::Instant;
+use engine_runtime::io::local::Notify;
+use engine_runtime::memory::Loan;
 use futures_lite::future;
 
 use crate::security::audit::Actor;

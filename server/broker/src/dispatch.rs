@@ -9,11 +9,11 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::io::Class;
-use engine::io::local::{self, Notify, Receiver};
-use engine::memory::{Class as Memory, Reservation};
-use engine::protocol::ApiKey;
+use engine_runtime::io::Class;
+use engine_runtime::io::local::{self, Notify, Receiver};
+use engine_runtime::memory::{Class as Memory, Reservation};
 use futures_lite::future;
+use wire::protocol::ApiKey;
 
 use crate::apis::{Api, Effect, Execution, with_api_table};
 use crate::broker::Broker;

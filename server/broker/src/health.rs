@@ -5,8 +5,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use engine::io::Instant;
-use engine::stats::CoreStats;
+use engine_runtime::io::Instant;
+use engine_runtime::stats::CoreStats;
 
 use crate::broker::SharedState;
 use crate::limits::CORE_STALL_TIMEOUT;

@@ -6,9 +6,9 @@
 
 use std::cell::Cell;
 
-use engine::io::local::{FifoLock, Notify};
-use engine::memory::Class;
 use engine::node::Core;
+use engine_runtime::io::local::{FifoLock, Notify};
+use engine_runtime::memory::Class;
 use futures_lite::future;
 
 use crate::client::Client;

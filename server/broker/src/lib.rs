@@ -15,20 +15,8 @@
 //! A request passes through [`listener`], [`connection`] and [`dispatch`] to one of the [`handlers`]. The table in
 //! [`apis`] selects the handler.
 
-/// Evaluates to true if the given planted bug (a deliberate defect that tests must catch) is enabled. Always false
-/// without the `planted` feature.
-#[cfg(feature = "planted")]
-macro_rules! planted {
-    ($bug:ident) => {
-        engine::planted::is(engine::planted::Bug::$bug)
-    };
-}
-#[cfg(not(feature = "planted"))]
-macro_rules! planted {
-    ($bug:ident) => {
-        false
-    };
-}
+#[macro_use(planted)]
+extern crate engine_runtime;
 
 pub mod addresses;
 pub mod allocator;

@@ -12,9 +12,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::io::Instant;
-use engine::stats::CoreStats;
-use engine::stats::limits::{Limit, LimitSummary};
+use engine_runtime::io::Instant;
+use engine_runtime::stats::CoreStats;
+use engine_runtime::stats::limits::{Limit, LimitSummary};
 
 const WARNING_RATIO: f64 = 0.8;
 const CLEARED_RATIO: f64 = 0.7;

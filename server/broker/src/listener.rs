@@ -14,11 +14,11 @@ use std::sync::MutexGuard;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use engine::io::{Class, Instant, Listener, Stream};
-use engine::metadata::brokers::EndpointType;
-use engine::metadata::quotas;
 use engine::node::{Accepted, Origin};
-use engine::stats::limits::{Limit, Usage};
+use engine_metadata::metadata::brokers::EndpointType;
+use engine_metadata::metadata::quotas;
+use engine_runtime::io::{Class, Instant, Listener, Stream};
+use engine_runtime::stats::limits::{Limit, Usage};
 
 use crate::broker::Broker;
 use crate::limits;

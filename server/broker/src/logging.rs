@@ -16,7 +16,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
 use std::sync::{Mutex, OnceLock};
 
-use engine::io::linux;
+use engine_runtime::io::linux;
 use tracing::subscriber::set_global_default;
 use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;

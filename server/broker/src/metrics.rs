@@ -15,15 +15,17 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::io::store::StoreErrorKind;
-use engine::io::{Instant, linux};
-use engine::memory::Class;
-use engine::metadata::configs::broker_configs::Settings;
-use engine::metadata::image::MetadataImage;
 use engine::mirror::MirrorMetrics;
-use engine::protocol::ErrorCode;
-use engine::stats::limits::{Limit, LimitSummary};
-use engine::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, Gauge, Histogram, PeerStats, RemoteTask};
+use engine_metadata::metadata::configs::broker_configs::Settings;
+use engine_metadata::metadata::image::MetadataImage;
+use engine_runtime::io::store::StoreErrorKind;
+use engine_runtime::io::{Instant, linux};
+use engine_runtime::memory::Class;
+use engine_runtime::stats::limits::{Limit, LimitSummary};
+use engine_runtime::stats::{
+    ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, Gauge, Histogram, PeerStats, RemoteTask,
+};
+use wire::protocol::ErrorCode;
 
 pub use self::process::ProcFiles;
 use self::process::ProcessStats;
@@ -115,7 +117,7 @@ fn render(cores: &[Arc<CoreStats>], node: &Node, process: &ProcessStats) -> Stri
 #[cfg(any(test, feature = "docs"))]
 pub fn example() -> String {
     let core = Arc::new(CoreStats::default());
-    let api = core.api(engine::protocol::ApiKey::Produce.code());
+    let api = core.api(wire::protocol::ApiKey::Produce.code());
     [&api.requests, &api.request_bytes, &api.response_bytes].into_iter().for_each(|counter| counter.add(1));
     core.produce_errors.record(ErrorCode::NotEnoughReplicas.code());
     core.replication.peer(1);
@@ -134,11 +136,11 @@ pub fn example() -> String {
 /// Returns a node that leads the only partition of one topic, and has the optional metrics of partitions.
 #[cfg(any(test, feature = "docs"))]
 fn example_node(core: &CoreStats) -> Node {
-    use engine::metadata::image::Topic;
-    use engine::metadata::partitions::PartitionState;
-    use engine::protocol::Uuid;
-    use engine::shard::message::PartitionId;
-    use engine::shard::sampling::{LeaderOffsets, PartitionSample, Placement};
+    use engine_metadata::metadata::image::Topic;
+    use engine_metadata::metadata::partitions::PartitionState;
+    use engine_storage::shard::message::PartitionId;
+    use engine_storage::shard::sampling::{LeaderOffsets, PartitionSample, Placement};
+    use wire::protocol::Uuid;
 
     let (id, now, mut image) =
         (PartitionId { topic_id: Uuid([1; 16]), partition: 0 }, Instant(0), MetadataImage::default());
@@ -158,7 +160,7 @@ fn example_node(core: &CoreStats) -> Node {
     };
     table.apply(&sample, now);
     core.dirs.journal.get_or_init(|| "data".into());
-    core.dirs.set_space(0, Some(engine::stats::DirSpace { capacity: 0, free: 0 }));
+    core.dirs.set_space(0, Some(engine_runtime::stats::DirSpace { capacity: 0, free: 0 }));
     Node {
         is_ready: true,
         memory_limit_bytes: 0,

@@ -15,16 +15,16 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use engine::io::Instant;
-use engine::metadata::configs::broker_configs::BrokerValues;
-use engine::metadata::quotas;
+use core_rates::CoreRates;
 use engine::node::Core;
-use engine::stats::CoreStats;
-use engine::stats::limits::Limit;
+use engine_metadata::metadata::configs::broker_configs::BrokerValues;
+use engine_metadata::metadata::quotas;
+use engine_runtime::io::Instant;
+use engine_runtime::stats::CoreStats;
+use engine_runtime::stats::limits::Limit;
 
 use crate::client::Client;
 use crate::limits;
-use core_rates::CoreRates;
 
 /// The resource that a quota limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -289,7 +289,7 @@ impl QuotaManager {
     }
 
     /// Returns the core's I/O handle.
-    pub fn io(&self) -> &engine::io::Io {
+    pub fn io(&self) -> &engine_runtime::io::Io {
         self.core.io()
     }
 

@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use engine::controller::scram::ScramAlteration;
-use engine::controller::{ControllerReply, ControllerRequest};
-use engine::io::{Class, Io, local};
-use engine::metadata::scram::{ScramMechanism, Secret};
+use engine_control::controller::scram::ScramAlteration;
+use engine_control::controller::{ControllerReply, ControllerRequest};
+use engine_metadata::metadata::scram::{ScramMechanism, Secret};
+use engine_runtime::io::{Class, Io, local};
 use futures_lite::future;
 
 use crate::broker::Broker;

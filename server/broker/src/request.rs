@@ -10,18 +10,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::fetching::NO_SESSION;
-use engine::io::local::Sender;
-use engine::io::{Instant, copy_out};
-use engine::limits::WAITER_BYTES;
-use engine::memory::{Class as Memory, MemoryBudget, Permit, Reservation};
 use engine::node::coordinators::Stopping;
-use engine::protocol::frame::PREFIX_BYTES;
-use engine::protocol::{
+use engine_coordinator::fetching::NO_SESSION;
+use engine_runtime::io::local::Sender;
+use engine_runtime::io::{Instant, copy_out};
+use engine_runtime::limits::WAITER_BYTES;
+use engine_runtime::memory::{Class as Memory, MemoryBudget, Permit, Reservation};
+use engine_runtime::stats::RequestRejections;
+use smallvec::SmallVec;
+use wire::protocol::frame::PREFIX_BYTES;
+use wire::protocol::{
     ApiKey, DecodeError, Decoder, EncodeError, Encoder, MAX_ELEMENTS, Message, Request, RequestHeader, ResponseHeader,
 };
-use engine::stats::RequestRejections;
-use smallvec::SmallVec;
 
 use crate::apis::Api;
 use crate::client::Client;

@@ -4,7 +4,7 @@
 
 use std::pin::pin;
 
-use engine::memory::{Class, MemoryBudget, Reservation};
+use engine_runtime::memory::{Class, MemoryBudget, Reservation};
 use futures_lite::future;
 
 use crate::broker::Broker;

@@ -15,11 +15,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use engine::io::mailbox::Mailbox;
-use engine::io::{Class, Io, LocalFuture};
-use engine::metadata::brokers::{Endpoint, EndpointType};
 use engine::node::group_lag::LagMonitor;
 use engine::node::{Core, Message};
+use engine_metadata::metadata::brokers::{Endpoint, EndpointType};
+use engine_runtime::io::mailbox::Mailbox;
+use engine_runtime::io::{Class, Io, LocalFuture};
 use futures_lite::future;
 
 use self::publisher::Publisher;

@@ -11,8 +11,8 @@ pub mod shared_table;
 pub mod summary;
 pub mod topics;
 
-use engine::io::{Instant, Io};
-use engine::protocol::ApiKey;
+use engine_runtime::io::{Instant, Io};
+use wire::protocol::ApiKey;
 
 /// Records that the core is running its tasks, and how much CPU time it has used.
 pub fn record_heartbeat(io: &Io) {

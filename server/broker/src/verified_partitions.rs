@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use engine::coordinator::Producer;
-use engine::memory::heap::{entry_bytes, node_bytes};
-use engine::memory::{Loan, SpareMemory};
-use engine::shard::message::{PartitionId, VerificationGuard};
+use engine_coordinator::coordinator::Producer;
+use engine_runtime::memory::heap::{entry_bytes, node_bytes};
+use engine_runtime::memory::{Loan, SpareMemory};
+use engine_storage::shard::message::{PartitionId, VerificationGuard};
 
 struct Verified {
     /// The guard that the verification has issued. `None` if the transaction was open already.
@@ -20,7 +20,7 @@ struct Verified {
 /// The verified partitions of one producer.
 pub(crate) struct VerifiedPartitions {
     producer: Producer,
-    /// The value of [`engine::shard::transaction_ends::TransactionEnds::count`] before the verifications.
+    /// The value of [`engine_storage::shard::transaction_ends::TransactionEnds::count`] before the verifications.
     transaction_ends: u64,
     partitions: BTreeMap<PartitionId, Verified>,
     memory: Loan,

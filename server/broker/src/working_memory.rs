@@ -11,7 +11,7 @@
 //!
 //! Invariant: a request never waits for working memory while it holds some.
 
-use engine::memory::Class as Memory;
+use engine_runtime::memory::Class as Memory;
 use futures_lite::future;
 
 use crate::apis::{Api, Effect, MemoryPool};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::node::schema_log::{self, LogReply, LogRequest, Page, ReadPosition, TOPIC};
-use engine::protocol::ApiError;
+use wire::protocol::ApiError;
 
 use crate::error::Error;
 use crate::state::State;

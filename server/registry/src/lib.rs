@@ -11,19 +11,8 @@
 //! - [`Follower`] reads the topic, and publishes each state as an immutable [`View`].
 //! - [`Session::answer`] answers a query from a view, and [`Session::change`] makes a change.
 
-/// Evaluates to true if the given planted bug is enabled. Always false without the `planted` feature.
-#[cfg(feature = "planted")]
-macro_rules! planted {
-    ($bug:ident) => {
-        engine::planted::is(engine::planted::Bug::$bug)
-    };
-}
-#[cfg(not(feature = "planted"))]
-macro_rules! planted {
-    ($bug:ident) => {
-        false
-    };
-}
+#[macro_use(planted)]
+extern crate engine_runtime;
 
 mod candidate;
 mod changes;

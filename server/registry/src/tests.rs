@@ -4,13 +4,13 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::metadata::acls::Operation;
 use engine::node::schema_log::{AppendCondition, CONFLICT, LogReply, LogRequest, Losses, Page, RESTORE_KEY, Writer};
-use engine::protocol::{ApiError, ErrorCode};
-use engine::record::{BatchBuilder, Scratch, batches};
+use engine_metadata::metadata::acls::Operation;
 use futures_lite::future::block_on;
 use schemas::{Analysis, Format, Incompatibility, Source};
 use serde_json::{Value, json};
+use wire::protocol::{ApiError, ErrorCode};
+use wire::record::{BatchBuilder, Scratch, batches};
 
 use crate::records::{COUNTER_KEY, Key, Record, Setting};
 use crate::*;
@@ -434,11 +434,11 @@ fn the_records_match_the_golden_files() {
         | Key::Noop) = Key::parse(key).expect("a valid key");
         format!("{}={}\n", String::from_utf8_lossy(key), String::from_utf8_lossy(value.as_deref().unwrap_or(b"null")))
     };
-    engine::link::golden::Samples::default()
+    engine_runtime::link::golden::Samples::default()
         .text("the records, as KEY=VALUE", &String::from_iter(records.iter().map(line)))
         .text("the GUIDs, which clients store in their records", &guids)
-        .check("schema-records", engine::version::Version::V1);
-    engine::link::golden::JsonSamples::default()
+        .check("schema-records", engine_runtime::version::Version::V1);
+    engine_runtime::link::golden::JsonSamples::default()
         .with::<crate::records::Counter>("the counter")
         .with::<engine::node::schema_log::RestoreMarker>("the marker of a restore")
         .check("schema-markers");

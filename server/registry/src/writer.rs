@@ -7,8 +7,8 @@
 use std::sync::Arc;
 
 use engine::node::schema_log::{self, AppendCondition, CONFLICT, LogReply, LogRequest, ReadPosition, TOPIC, Writer};
-use engine::protocol::ApiError;
-use engine::record::BatchBuilder;
+use wire::protocol::ApiError;
+use wire::record::BatchBuilder;
 
 use crate::changes::Plan;
 use crate::error::{Error, WRITE_REFUSED, WRITE_UNCONFIRMED};

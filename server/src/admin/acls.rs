@@ -2,10 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use engine::protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
-use engine::protocol::messages::delete_acls::{DeleteAclsFilter, DeleteAclsRequest};
-use engine::protocol::messages::describe_acls::DescribeAclsRequest;
 use serde::Serialize;
+use wire::protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
+use wire::protocol::messages::delete_acls::{DeleteAclsFilter, DeleteAclsRequest};
+use wire::protocol::messages::describe_acls::DescribeAclsRequest;
 
 use super::client::{AdminClient, Target};
 use super::error::{AdminError, AdminResult, ErrorKind, check_error};
@@ -189,7 +189,7 @@ impl AdminClient {
 
 #[cfg(test)]
 mod tests {
-    use engine::metadata::acls::{Operation, PatternType, Permission, ResourceType};
+    use engine_metadata::metadata::acls::{Operation, PatternType, Permission, ResourceType};
 
     use super::*;
 

@@ -7,11 +7,11 @@ use std::io::{self, Write};
 
 use corelog_broker::handlers::diagnostics::DiagnosticsRequest;
 use corelog_broker::stats::report::{MAX_REPORT_ROWS, NodeStatsRequest};
-use engine::metadata::configs::broker_configs;
-use engine::protocol::ApiKey;
+use engine_metadata::metadata::configs::broker_configs;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde::Serialize;
+use wire::protocol::ApiKey;
 
 use super::client::{AdminClient, Target};
 use super::clock::wall_clock_ms;

@@ -18,12 +18,12 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 use corelog_broker::http_memory::RequestMemory;
-use engine::protocol::messages::corelog_remote_storage::{CorelogRemoteStorageRequest, CorelogRemoteStorageResponse};
-use engine::protocol::messages::find_coordinator::{FindCoordinatorRequest, FindCoordinatorResponse};
-use engine::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
-use engine::protocol::{ApiKey, ErrorCode, Message, Request};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use wire::protocol::messages::corelog_remote_storage::{CorelogRemoteStorageRequest, CorelogRemoteStorageResponse};
+use wire::protocol::messages::find_coordinator::{FindCoordinatorRequest, FindCoordinatorResponse};
+use wire::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponse};
+use wire::protocol::{ApiKey, ErrorCode, Message, Request};
 
 use super::clock::{Backoff, now};
 use super::connection::{Connection, Connector, Frame, Tool, Versions, api_versions_request, versions_in};

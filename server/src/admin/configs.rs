@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use engine::protocol::ApiKey;
-use engine::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
-use engine::protocol::messages::incremental_alter_configs::{
+use serde::Serialize;
+use wire::protocol::ApiKey;
+use wire::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
+use wire::protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
 };
-use serde::Serialize;
 
 use super::client::{AdminClient, Target};
 use super::error::{AdminResult, check_resource};

@@ -30,7 +30,7 @@ pub(crate) struct DecodingLimits<'a> {
 /// Converts the keys and values that name a schema to JSON.
 pub(crate) trait RecordDecoder: Send + Sync {
     /// Returns true if the key or the value names a schema. It is cheap, and asks no registry.
-    fn is_framed(&self, record: &engine::record::Record<'_>) -> bool;
+    fn is_framed(&self, record: &wire::record::Record<'_>) -> bool;
 
     /// Sets the decoded forms of the leading records, and returns their number. That is at least one, unless `records`
     /// is empty. A key or a value that cannot be decoded gets the reason.

@@ -1,8 +1,8 @@
 //! Leader elections on request.
 
-use engine::protocol::ErrorCode;
-use engine::protocol::messages::elect_leaders::{ElectLeadersRequest, TopicPartitions};
 use serde::Serialize;
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::elect_leaders::{ElectLeadersRequest, TopicPartitions};
 
 use super::client::{AdminClient, Target};
 use super::error::{AdminResult, check_error};

@@ -1,8 +1,8 @@
 //! The errors of the admin client.
 
 pub(crate) use credentials::spelling::did_you_mean;
-use engine::protocol::{ApiKey, ErrorCode};
 use serde::{Serialize, Serializer};
+use wire::protocol::{ApiKey, ErrorCode};
 
 pub(crate) type AdminResult<T> = Result<T, AdminError>;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use engine::protocol::messages::update_features::{FeatureUpdateKey, UpdateFeaturesRequest};
 use serde::Serialize;
+use wire::protocol::messages::update_features::{FeatureUpdateKey, UpdateFeaturesRequest};
 
 use super::client::{AdminClient, Target};
 use super::connection::api_versions_request;

@@ -15,8 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corelog_broker::http_memory::RequestMemory;
-use engine::protocol::messages::list_groups::ListGroupsRequest;
 use serde::{Serialize, Serializer};
+use wire::protocol::messages::list_groups::ListGroupsRequest;
 
 pub(crate) use self::lag::LagTrend;
 use super::clock::now;

@@ -1,7 +1,7 @@
 //! The data directories of brokers, and the sizes of the replicas in them.
 
-use engine::protocol::messages::describe_log_dirs::{DescribableLogDirTopic, DescribeLogDirsRequest};
 use serde::Serialize;
+use wire::protocol::messages::describe_log_dirs::{DescribableLogDirTopic, DescribeLogDirsRequest};
 
 use super::client::{AdminClient, Target};
 use super::error::{AdminError, AdminResult, check_error};

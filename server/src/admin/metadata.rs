@@ -3,13 +3,13 @@
 use std::fmt;
 use std::sync::Arc;
 
-use engine::metadata::brokers::address;
-use engine::metadata::partitions::is_under_replicated;
-use engine::protocol::messages::describe_cluster::DescribeClusterRequest;
-use engine::protocol::messages::list_partition_reassignments::ListPartitionReassignmentsRequest;
-use engine::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponseTopic};
-use engine::protocol::{ApiKey, ErrorCode, Uuid};
+use engine_metadata::metadata::brokers::address;
+use engine_metadata::metadata::partitions::is_under_replicated;
 use serde::{Deserialize, Serialize, Serializer};
+use wire::protocol::messages::describe_cluster::DescribeClusterRequest;
+use wire::protocol::messages::list_partition_reassignments::ListPartitionReassignmentsRequest;
+use wire::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic, MetadataResponseTopic};
+use wire::protocol::{ApiKey, ErrorCode, Uuid};
 
 use super::client::{AdminClient, METADATA_VERSIONS, Target};
 use super::error::{AdminError, AdminResult, ErrorKind, check_error, check_resource, did_you_mean};

@@ -9,8 +9,8 @@ use engine::mirror::api::{
     Action, Created, DigestRequest, Digests, MirrorList, MirrorRequest, MirrorSettings, MirrorStatus, TopicOutcome,
     TopicPage, TopicStatus,
 };
-use engine::protocol::{ApiKey, ErrorCode};
 use serde::de::DeserializeOwned;
+use wire::protocol::{ApiKey, ErrorCode};
 
 use super::client::{AdminClient, Target};
 use super::clock::Backoff;

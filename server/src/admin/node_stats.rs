@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use corelog_broker::stats::report::{
     ClientReport, CoreReport, DirReport, Latencies, MAX_REPORT_ROWS, NodeStats, NodeStatsRequest, Traffic,
 };
-use engine::protocol::ApiKey;
 use serde::Serialize;
+use wire::protocol::ApiKey;
 
 use super::client::{AdminClient, Target};
 use super::error::{AdminError, AdminResult, ErrorKind};

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use engine::protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
-use engine::protocol::{ApiKey, ErrorCode};
 use serde::Serialize;
+use wire::protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use wire::protocol::{ApiKey, ErrorCode};
 
 use super::client::{AdminClient, Target};
 use super::clock::Backoff;

@@ -3,12 +3,12 @@
 //! The controller plans and runs these operations, so they continue without the client. Every request is safe to
 //! repeat, and is repeated while the cluster elects a controller.
 
-use engine::controller::operations::api::{
+use engine_control::controller::operations::api::{
     BalanceReport, Goal, OperationList, OperationStatus, OperationsRequest, Plan, Started,
 };
-use engine::protocol::messages::unregister_broker::UnregisterBrokerRequest;
-use engine::protocol::{ApiKey, ErrorCode};
 use serde::de::DeserializeOwned;
+use wire::protocol::messages::unregister_broker::UnregisterBrokerRequest;
+use wire::protocol::{ApiKey, ErrorCode};
 
 use super::client::{AdminClient, Target};
 use super::clock::Backoff;

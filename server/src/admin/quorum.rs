@@ -4,16 +4,16 @@ use std::time::Duration;
 
 use corelog_broker::addresses::host_and_port;
 use corelog_broker::handlers::quorum::METADATA_TOPIC;
-use engine::metadata::brokers::address;
-use engine::metadata::features::CORELOG_VERSION;
-use engine::protocol::Uuid;
-use engine::protocol::messages::add_raft_voter::{AddRaftVoterRequest, Listener};
-use engine::protocol::messages::describe_quorum::{
+use engine_metadata::metadata::brokers::address;
+use engine_metadata::metadata::features::CORELOG_VERSION;
+use serde::Serialize;
+use wire::protocol::Uuid;
+use wire::protocol::messages::add_raft_voter::{AddRaftVoterRequest, Listener};
+use wire::protocol::messages::describe_quorum::{
     DescribeQuorumRequest, DescribeQuorumResponse, ReplicaState, RequestPartitionData, RequestTopicData,
 };
-use engine::protocol::messages::remove_raft_voter::RemoveRaftVoterRequest;
-use engine::protocol::messages::update_features::{FeatureUpdateKey, UpdateFeaturesRequest};
-use serde::Serialize;
+use wire::protocol::messages::remove_raft_voter::RemoveRaftVoterRequest;
+use wire::protocol::messages::update_features::{FeatureUpdateKey, UpdateFeaturesRequest};
 
 use super::client::{AdminClient, Target};
 use super::error::{AdminError, AdminResult, check_error};

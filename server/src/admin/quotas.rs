@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use engine::protocol::messages::alter_client_quotas::{
+use serde::Serialize;
+use wire::protocol::messages::alter_client_quotas::{
     AlterClientQuotasRequest, OpData, RequestEntityData, RequestEntryData,
 };
-use engine::protocol::messages::describe_client_quotas::DescribeClientQuotasRequest;
-use serde::Serialize;
+use wire::protocol::messages::describe_client_quotas::DescribeClientQuotasRequest;
 
 use super::client::{AdminClient, Target};
 use super::error::{AdminResult, check_error};

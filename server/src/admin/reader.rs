@@ -5,10 +5,10 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use engine::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
-use engine::protocol::{ApiKey, ErrorCode};
-use engine::record::control::parse_marker;
-use engine::record::{BatchError, BatchView, CompressionError, Scratch, TimestampType, batches};
+use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
+use wire::protocol::{ApiKey, ErrorCode};
+use wire::record::control::parse_marker;
+use wire::record::{BatchError, BatchView, CompressionError, Scratch, TimestampType, batches};
 
 use super::client::{AdminClient, Target};
 use super::clock::{Backoff, now, sleep};
@@ -482,13 +482,13 @@ impl<'a> BatchDecoder<'a> {
 }
 
 /// Returns [`Record::memory_bytes`] for the copy of `record`.
-fn owned_bytes(record: &engine::record::Record<'_>) -> usize {
+fn owned_bytes(record: &wire::record::Record<'_>) -> usize {
     let length = |field: Option<&[u8]>| field.map_or(0, <[u8]>::len);
     let headers = record.headers().map(|(name, value)| size_of::<Header>() + name.len() + length(value));
     size_of::<Record>() + length(record.key) + length(record.value) + headers.sum::<usize>()
 }
 
-fn to_owned(batch: &BatchView<'_>, record: &engine::record::Record<'_>, partition: i32, offset: i64) -> Record {
+fn to_owned(batch: &BatchView<'_>, record: &wire::record::Record<'_>, partition: i32, offset: i64) -> Record {
     let timestamp = match batch.attributes().timestamp_type() {
         TimestampType::LogAppendTime => batch.max_timestamp(),
         TimestampType::CreateTime => batch.base_timestamp().wrapping_add(record.timestamp_delta),
@@ -509,9 +509,9 @@ fn to_owned(batch: &BatchView<'_>, record: &engine::record::Record<'_>, partitio
 
 #[cfg(test)]
 mod tests {
-    use engine::record::batch::set_base_offset;
-    use engine::record::control::{EndTransactionMarker, end_transaction_marker};
-    use engine::record::{BatchBuilder, Codec};
+    use wire::record::batch::set_base_offset;
+    use wire::record::control::{EndTransactionMarker, end_transaction_marker};
+    use wire::record::{BatchBuilder, Codec};
 
     use super::*;
 

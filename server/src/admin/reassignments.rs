@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::controller::balancer::{self, Broker, BrokerState, Cluster, Disk, Goal, Options, Partition};
-use engine::controller::operations::api::{NodeChange, PartitionMove, Plan};
-use engine::protocol::ErrorCode;
-use engine::protocol::messages::alter_partition_reassignments::{
+use engine_control::controller::balancer::{self, Broker, BrokerState, Cluster, Disk, Goal, Options, Partition};
+use engine_control::controller::operations::api::{NodeChange, PartitionMove, Plan};
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::alter_partition_reassignments::{
     AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
 };
 

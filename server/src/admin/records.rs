@@ -239,7 +239,7 @@ impl FieldCondition {
 }
 
 impl HeaderCondition {
-    fn holds(&self, record: &engine::record::Record<'_>) -> bool {
+    fn holds(&self, record: &wire::record::Record<'_>) -> bool {
         let has_value = |value| self.value.as_ref().is_none_or(|wanted| value == Some(wanted.as_bytes()));
         record.headers().any(|(name, value)| name == self.name.as_bytes() && has_value(value))
     }
@@ -267,14 +267,14 @@ impl RecordFilter {
         self.key.is_some() || self.pattern.is_some() && self.scope != SearchScope::Header || !self.fields.is_empty()
     }
 
-    pub(crate) fn matches(&self, record: &engine::record::Record<'_>) -> bool {
+    pub(crate) fn matches(&self, record: &wire::record::Record<'_>) -> bool {
         self.key.as_deref().is_none_or(|key| record.key == Some(key))
             && self.matches_headers(record)
             && self.matches_content(record.key, record.value, record.headers())
     }
 
     /// Checks only the conditions in `headers`.
-    pub(crate) fn matches_headers(&self, record: &engine::record::Record<'_>) -> bool {
+    pub(crate) fn matches_headers(&self, record: &wire::record::Record<'_>) -> bool {
         self.headers.iter().all(|condition| condition.holds(record))
     }
 

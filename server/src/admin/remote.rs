@@ -1,8 +1,8 @@
 //! The requests of tiered storage.
 
 use engine::node::remote_admin::RemoteRequest;
-use engine::protocol::ApiKey;
 use serde::de::DeserializeOwned;
+use wire::protocol::ApiKey;
 
 use super::client::{AdminClient, Target};
 use super::error::AdminResult;

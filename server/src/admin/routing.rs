@@ -5,8 +5,8 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use corelog_broker::http_memory::RequestMemory;
-use engine::protocol::messages::find_coordinator::FindCoordinatorRequest;
-use engine::protocol::{ApiKey, ErrorCode};
+use wire::protocol::messages::find_coordinator::FindCoordinatorRequest;
+use wire::protocol::{ApiKey, ErrorCode};
 
 use super::client::{AdminClient, CoordinatorType, Target};
 use super::clock::Backoff;

@@ -1,8 +1,8 @@
 //! The requests with which a node's schema registry reads and writes the topic `_schemas`.
 
 use engine::node::schema_log::{LogReply, LogRequest};
-use engine::protocol::messages::corelog_schemas::CorelogSchemasRequest;
-use engine::protocol::{ApiError, ErrorCode};
+use wire::protocol::messages::corelog_schemas::CorelogSchemasRequest;
+use wire::protocol::{ApiError, ErrorCode};
 
 use super::client::{AdminClient, Target};
 

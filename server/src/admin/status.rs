@@ -1,7 +1,7 @@
 //! The status of a cluster. It reports as much as it can, even without an active controller or with unreachable
 //! brokers.
 
-use engine::controller::operations::api::OperationStatus;
+use engine_control::controller::operations::api::OperationStatus;
 use serde::Serialize;
 
 use super::client::{AdminClient, Target};

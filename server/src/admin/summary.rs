@@ -7,8 +7,8 @@ use corelog_broker::stats::summary::{
     Event, LagOrder, LagPoint, LaggingGroup, MAX_ROWS, NodeUsage, SummaryRequest, TopicPage, TopicQuery, TopicUsage,
     Totals, TrafficPoint,
 };
-use engine::protocol::ApiKey;
 use serde::de::DeserializeOwned;
+use wire::protocol::ApiKey;
 
 use super::client::{AdminClient, CoordinatorType, Target};
 use super::error::{AdminError, AdminResult, ErrorKind};

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::protocol::messages::create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic};
-use engine::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
-use engine::protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
-use engine::protocol::messages::delete_topics::{DeleteTopicState, DeleteTopicsRequest};
-use engine::protocol::{ApiKey, Uuid};
 use serde::Serialize;
+use wire::protocol::messages::create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic};
+use wire::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
+use wire::protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
+use wire::protocol::messages::delete_topics::{DeleteTopicState, DeleteTopicsRequest};
+use wire::protocol::{ApiKey, Uuid};
 
 use super::client::{AdminClient, Target};
 use super::configs::{ConfigChanges, ConfigResource, ConfigSource, Configs};

@@ -14,17 +14,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use engine::coordinator::CoordinatorKind;
-use engine::protocol::messages::describe_acls::DescribeAclsRequest;
-use engine::protocol::messages::describe_producers::{DescribeProducersRequest, TopicRequest};
-use engine::protocol::messages::describe_transactions::{DescribeTransactionsRequest, TransactionState};
-use engine::protocol::messages::init_producer_id::InitProducerIdRequest;
-use engine::protocol::messages::list_transactions::ListTransactionsRequest;
-use engine::protocol::messages::write_txn_markers::{
-    WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest,
-};
-use engine::protocol::{ApiKey, ErrorCode, Uuid};
+use engine_coordinator::coordinator::CoordinatorKind;
 use serde::Serialize;
+use wire::protocol::messages::describe_acls::DescribeAclsRequest;
+use wire::protocol::messages::describe_producers::{DescribeProducersRequest, TopicRequest};
+use wire::protocol::messages::describe_transactions::{DescribeTransactionsRequest, TransactionState};
+use wire::protocol::messages::init_producer_id::InitProducerIdRequest;
+use wire::protocol::messages::list_transactions::ListTransactionsRequest;
+use wire::protocol::messages::write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest};
+use wire::protocol::{ApiKey, ErrorCode, Uuid};
 
 use super::client::{AdminClient, CoordinatorType, Target};
 use super::clock::{Backoff, wall_clock_ms};

@@ -3,13 +3,13 @@
 use std::cell::Cell;
 
 use corelog_broker::security::sasl::{Mechanism, scram};
-use engine::metadata::scram::ScramMechanism;
-use engine::protocol::messages::alter_user_scram_credentials::{
+use engine_metadata::metadata::scram::ScramMechanism;
+use serde::{Serialize, Serializer};
+use wire::protocol::messages::alter_user_scram_credentials::{
     AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, ScramCredentialDeletion,
     ScramCredentialUpsertion,
 };
-use engine::protocol::messages::describe_user_scram_credentials::DescribeUserScramCredentialsRequest;
-use serde::{Serialize, Serializer};
+use wire::protocol::messages::describe_user_scram_credentials::DescribeUserScramCredentialsRequest;
 
 use super::client::{AdminClient, Target};
 use super::connection::random_bytes;

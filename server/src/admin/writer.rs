@@ -6,11 +6,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard};
 
-use engine::protocol::messages::init_producer_id::InitProducerIdRequest;
-use engine::protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
-use engine::protocol::{ApiKey, ErrorCode, Records, Uuid};
-use engine::record::batch::HEADER_SIZE;
-use engine::record::{BatchBuilder, Codec};
+use wire::protocol::messages::init_producer_id::InitProducerIdRequest;
+use wire::protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
+use wire::protocol::{ApiKey, ErrorCode, Records, Uuid};
+use wire::record::batch::HEADER_SIZE;
+use wire::record::{BatchBuilder, Codec};
 
 use super::client::{AdminClient, Target};
 use super::clock::{Backoff, wall_clock_ms};

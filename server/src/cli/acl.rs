@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser};
 use clap::{Args, Subcommand};
-use engine::metadata::acls::CLUSTER_NAME;
+use engine_metadata::metadata::acls::CLUSTER_NAME;
 use serde_json::json;
 
 use super::args::{ConfirmArgs, Family};

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use clap::Args;
 use corelog_broker::security::certificates::failed;
 use credentials::stores::{encode_pkcs12, read_text};
-use engine::link::trust::NODE_NAME;
+use engine_runtime::link::trust::NODE_NAME;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose,

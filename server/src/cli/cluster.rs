@@ -1,17 +1,17 @@
 //! The `corelog cluster` and `corelog metadata` subcommands.
 //!
 //! Commands for a running cluster use Kafka's admin APIs (`crate::admin`), so Kafka's tools can do the same. Recovery
-//! commands work offline on the disk of a stopped node ([`engine::quorum::unsafe_recovery`]).
+//! commands work offline on the disk of a stopped node ([`engine_control::quorum::unsafe_recovery`]).
 
 use std::io::{self, BufRead};
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use engine::controller::operations::api::Goal;
-use engine::io::Io;
 use engine::node::claim_metadata;
-use engine::quorum::unsafe_recovery::{self, Survivor};
-use engine::version::Version;
+use engine_control::controller::operations::api::Goal;
+use engine_control::quorum::unsafe_recovery::{self, Survivor};
+use engine_runtime::io::Io;
+use engine_runtime::version::Version;
 use serde_json::json;
 
 use super::args::{ClientArgs, ConfirmArgs, Family};

@@ -96,6 +96,6 @@ mod tests {
 
     #[test]
     fn the_saved_file_matches_the_golden_file() {
-        engine::link::golden::JsonSamples::default().with::<Contexts>("contexts.json").check("contexts-file");
+        engine_runtime::link::golden::JsonSamples::default().with::<Contexts>("contexts.json").check("contexts-file");
     }
 }

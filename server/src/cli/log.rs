@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use engine::inspect::{self, ReportLine, Value};
-use engine::io::Io;
-use engine::io::linux::{self, CoreSpec, IoOptions};
+use engine_runtime::io::Io;
+use engine_runtime::io::linux::{self, CoreSpec, IoOptions};
 use serde::ser::{Serialize, SerializeMap, Serializer};
 
 use crate::config::format_dirs;

@@ -9,8 +9,8 @@ mod verify;
 use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
-use engine::coordinator::pattern::Pattern;
 use engine::mirror::api::{Created, MirrorSettings, MirrorStatus, State, TopicStatus};
+use engine_coordinator::coordinator::pattern::Pattern;
 use serde_json::json;
 
 use self::replace::Replacement;

@@ -1,7 +1,7 @@
 //! The `corelog node` subcommands.
 
 use clap::Subcommand;
-use engine::controller::operations::api::Goal;
+use engine_control::controller::operations::api::Goal;
 use serde_json::json;
 
 use super::args::{ClientArgs, ConfirmArgs, Family};

@@ -5,10 +5,12 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use engine::controller::operations::api::{Goal, NodeChange, OperationState, OperationStatus, PartitionMove, Plan};
-use engine::protocol::ErrorCode;
+use engine_control::controller::operations::api::{
+    Goal, NodeChange, OperationState, OperationStatus, PartitionMove, Plan,
+};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
+use wire::protocol::ErrorCode;
 
 use super::args::{ClientArgs, ConfirmArgs};
 use super::outcome::{Failure, Outcome, SUCCESS};

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
-use engine::record::Codec;
 use regex_automata::meta::Regex;
 use regex_automata::util::syntax;
 use serde_json::json;
+use wire::record::Codec;
 
 use super::args::ClientArgs;
 use super::framed::{DecodeArgs, EncodeArgs};

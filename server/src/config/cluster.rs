@@ -5,9 +5,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 
 use corelog_broker::addresses::{host_and_port, parse_address};
 use corelog_broker::security::listener::{ListenerConfig, Protocol};
-use engine::controller::voters::AUTO_JOIN;
-use engine::metadata::brokers::{self, CLUSTER_LISTENER, CONTROLLER_LISTENER, Endpoint, EndpointType};
 use engine::node::ClusterConfig;
+use engine_control::controller::voters::AUTO_JOIN;
+use engine_metadata::metadata::brokers::{self, CLUSTER_LISTENER, CONTROLLER_LISTENER, Endpoint, EndpointType};
 use tokio::net::TcpSocket;
 
 use super::{Serve, listeners};

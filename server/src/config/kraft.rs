@@ -11,11 +11,11 @@ use corelog_broker::addresses::host_and_port;
 use corelog_broker::security::controller_listener::ControllerListener;
 use corelog_broker::security::listener::Protocol;
 use corelog_broker::security::scope::Configs;
-use engine::metadata::MetadataRecord;
-use engine::metadata::brokers::CLUSTER_LISTENER;
-use engine::metadata::configs::broker_configs::listener_prefix;
-use engine::metadata::configs::config_docs;
 use engine::node::kafka_storage::FormatOptions;
+use engine_metadata::metadata::MetadataRecord;
+use engine_metadata::metadata::brokers::CLUSTER_LISTENER;
+use engine_metadata::metadata::configs::broker_configs::listener_prefix;
+use engine_metadata::metadata::configs::config_docs;
 
 use super::listeners::{bindable, protocol_of, split};
 use super::{Serve, fill, format_options};

@@ -1,7 +1,7 @@
 //! The names of all settings, and suggestions for misspelled ones.
 
 use clap::{Args, Command};
-use engine::metadata::configs::{broker_configs, reference};
+use engine_metadata::metadata::configs::{broker_configs, reference};
 
 use super::Serve;
 

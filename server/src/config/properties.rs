@@ -6,7 +6,7 @@
 //! - It prevents startup, because ignoring it could grant access that Kafka would deny.
 
 use corelog_broker::security::scope::Configs;
-use engine::metadata::configs::{broker_configs, config_docs};
+use engine_metadata::metadata::configs::{broker_configs, config_docs};
 
 use super::{Serve, kraft, names};
 

@@ -1,7 +1,7 @@
 //! Parses the flags that take a size, and checks the memory and descriptor limits of the process against them.
 
-use engine::limits::{MIN_MEMORY_PER_CORE, MIN_MEMORY_PER_NODE, RUNTIME_DESCRIPTORS};
 use engine::node::MaxDisk;
+use engine_runtime::limits::{MIN_MEMORY_PER_CORE, MIN_MEMORY_PER_NODE, RUNTIME_DESCRIPTORS};
 
 /// Smallest memory or disk size accepted without a unit. A smaller number almost certainly was not meant as bytes.
 const MIN_UNITLESS_SIZE: u64 = 1 << 20;

@@ -16,13 +16,13 @@ use std::time::Instant;
 use corelog_broker::broker::BrokerConfig;
 use corelog_broker::http_memory::Charge;
 use corelog_broker::security::caller::{self, Admission, Caller, MAX_MESSAGE_BYTES};
-use engine::io::DetachedStream;
-use engine::io::mailbox::ExternalSender;
-use engine::link::connection::{Channel, Greeting, Preamble};
-use engine::link::frame::{HEADER_BYTES, Header};
-use engine::metadata::features;
 use engine::node::{Message, Origin};
-use engine::version::VersionOffer;
+use engine_metadata::metadata::features;
+use engine_runtime::io::DetachedStream;
+use engine_runtime::io::mailbox::ExternalSender;
+use engine_runtime::link::connection::{Channel, Greeting, Preamble};
+use engine_runtime::link::frame::{HEADER_BYTES, Header};
+use engine_runtime::version::VersionOffer;
 
 use crate::admin::connection::{Connection, Connector, Tool, Transport, cannot_connect, connect};
 use crate::admin::{AdminError, AdminResult, ErrorKind};
@@ -116,7 +116,7 @@ impl LocalNode {
         Ok(Transport::new(TcpStream::from(OwnedFd::from(own)), None, deadline))
     }
 
-    /// Connects to the inter-node port of broker `id`, and performs the handshake of [`engine::link::connection`].
+    /// Connects to the inter-node port of broker `id`, and performs the handshake of [`engine_runtime::link::connection`].
     fn connect_to_node(&self, id: i32, deadline: Instant) -> AdminResult<Transport> {
         let (node, shared, image) = (&self.config.node, &self.config.shared, self.config.shared.image());
         let failed = |error: io::Error| cannot_connect(&address_of(id), &error);

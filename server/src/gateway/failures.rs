@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use engine::link::eviction::network_of;
-use engine::metadata::scram::ScramMechanism::Sha256;
+use engine_metadata::metadata::scram::ScramMechanism::Sha256;
+use engine_runtime::link::eviction::network_of;
 
 /// The most failures in a [`WINDOW`], which begins with the first of them.
 const MAX_USER_FAILURES: u32 = 20;

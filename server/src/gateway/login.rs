@@ -19,11 +19,11 @@ use corelog_broker::security::node::{HTTP_LISTENER, Security};
 use corelog_broker::security::principal::{ANONYMOUS, principal_of};
 use corelog_broker::security::sasl::scram::Login;
 use corelog_broker::security::sasl::{Exchange, Identity, Mechanism, Sasl, SaslContext, SaslFailure, SaslStep};
-use engine::io::linux;
-use engine::metadata::brokers::EndpointType;
-use engine::metadata::image::MetadataImage;
-use engine::metadata::quotas;
-use engine::metadata::scram::ScramMechanism;
+use engine_metadata::metadata::brokers::EndpointType;
+use engine_metadata::metadata::image::MetadataImage;
+use engine_metadata::metadata::quotas;
+use engine_metadata::metadata::scram::ScramMechanism;
+use engine_runtime::io::linux;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use serde::{Deserialize, Serialize};
 

@@ -142,6 +142,6 @@ mod tests {
 
     #[test]
     fn the_saved_file_matches_the_golden_file() {
-        engine::link::golden::JsonSamples::default().with::<SavedValues>(SAVED_FILE).check("tune-file");
+        engine_runtime::link::golden::JsonSamples::default().with::<SavedValues>(SAVED_FILE).check("tune-file");
     }
 }

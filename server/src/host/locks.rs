@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::Duration;
 
-use engine::io::linux;
+use engine_runtime::io::linux;
 
 use super::Host;
 

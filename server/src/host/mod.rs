@@ -23,7 +23,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use engine::io::linux;
+use engine_runtime::io::linux;
 
 use crate::cores::parse_cores;
 

@@ -8,8 +8,8 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 
-use engine::io::linux::{self, DirectIo, IoBackend};
 use engine::node::JournalLocation;
+use engine_runtime::io::linux::{self, DirectIo, IoBackend};
 
 use super::checks::{self, Finding, Outcome, Verdict, fail, pass, warn};
 use super::mounts::{self, Mount};

@@ -16,8 +16,8 @@ use corelog_broker::broker::BrokerConfig;
 use corelog_broker::health::{is_live, is_ready};
 use corelog_broker::http_memory::Charge;
 use corelog_broker::metrics::{self, ProcFiles};
-use engine::io::{Instant, linux};
-use engine::stats::{CoreStats, Gauge, ReplicationStats};
+use engine_runtime::io::{Instant, linux};
+use engine_runtime::stats::{CoreStats, Gauge, ReplicationStats};
 use tokio::sync::Mutex;
 
 use super::body::header_text;
@@ -106,7 +106,7 @@ impl Monitoring {
         };
         match path {
             "/metrics" => self.scrape().await,
-            "/costs" if engine::costs::ARE_COUNTED => plain(StatusCode::OK, engine::costs::report()),
+            "/costs" if wire::costs::ARE_COUNTED => plain(StatusCode::OK, wire::costs::report()),
             "/ready" => match wants_in_sync(query) {
                 None => plain(StatusCode::BAD_REQUEST, "expected /ready or /ready?in-sync=1\n"),
                 Some(_) if !is_ready(shared) => {

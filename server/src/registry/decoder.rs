@@ -193,7 +193,7 @@ impl Decoder {
 }
 
 impl RecordDecoder for Decoder {
-    fn is_framed(&self, record: &engine::record::Record<'_>) -> bool {
+    fn is_framed(&self, record: &wire::record::Record<'_>) -> bool {
         Framed::new(Part::Value, record.value, record.headers()).is_some()
             || Framed::new(Part::Key, record.key, record.headers()).is_some()
     }

@@ -12,13 +12,13 @@ use std::time::{Duration, Instant};
 use corelog_broker::allocator::release_free_memory;
 use corelog_broker::http_memory::Charge;
 use corelog_broker::security::caller::Caller;
-use engine::metadata::brokers::EndpointType;
 use engine::node::schema_log::{LogReply, LogRequest};
-use engine::protocol::{ApiError, ErrorCode};
-use engine::shard::SubjectIds;
+use engine_metadata::metadata::brokers::EndpointType;
+use engine_storage::shard::SubjectIds;
 use futures_lite::future::block_on;
 use registry::{Brokers, Error, Follower, Publisher, Store, View};
 use tokio::sync::Notify;
+use wire::protocol::{ApiError, ErrorCode};
 
 use crate::admin::clock::{now, sleep, wall_clock_ms};
 use crate::admin::connection::random_bytes;

@@ -4,7 +4,7 @@ use std::io;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 
-use engine::io::linux::has_uring_or_skip;
+use engine_runtime::io::linux::has_uring_or_skip;
 
 use crate::broker::{Broker, Folder, command};
 use crate::client::Client;

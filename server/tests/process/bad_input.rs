@@ -1,9 +1,10 @@
 //! Tests that invalid input gets a Kafka error or a closed connection, without affecting other clients.
 
+use wire::protocol::ErrorCode;
+use wire::record::{BatchBuilder, Codec};
+
 use super::broker::{Broker, Folder};
 use super::client::{Client, produce_request};
-use engine::protocol::ErrorCode;
-use engine::record::{BatchBuilder, Codec};
 
 /// Maximum growth of the broker's resident memory over all invalid requests.
 const GROWTH_BYTES: u64 = 96 << 20;

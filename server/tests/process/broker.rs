@@ -76,7 +76,7 @@ pub(crate) fn command(folder: &Folder) -> Command {
 
 /// Like [`command`], but without `--memory` and `--journal`.
 pub(crate) fn unsized_command(folder: &Folder) -> Command {
-    let core = engine::io::linux::inherited_cpus()[0];
+    let core = engine_runtime::io::linux::inherited_cpus()[0];
     let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
     command.args(["--cores", &core.to_string(), "--data-dir"]);
     command.arg(folder.data()).env_remove("CORELOG_FAULT").env_remove("CORELOG_LOG").stdin(Stdio::null());

@@ -7,15 +7,15 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::process::Command;
 
-use engine::protocol::messages::create_topics::CreatableTopic;
-use engine::protocol::messages::fetch::{FetchPartition, FetchTopic};
-use engine::protocol::messages::incremental_alter_configs::{AlterConfigsResource, AlterableConfig};
-use engine::protocol::messages::{
+use wire::protocol::messages::create_topics::CreatableTopic;
+use wire::protocol::messages::fetch::{FetchPartition, FetchTopic};
+use wire::protocol::messages::incremental_alter_configs::{AlterConfigsResource, AlterableConfig};
+use wire::protocol::messages::{
     CreateTopicsRequest, DeleteTopicsRequest, FetchRequest, FetchResponse, FindCoordinatorRequest,
     IncrementalAlterConfigsRequest, ProduceResponse,
 };
-use engine::protocol::{ApiKey, Decoder, ErrorCode, Message, ResponseHeader};
-use engine::record::BatchBuilder;
+use wire::protocol::{ApiKey, Decoder, ErrorCode, Message, ResponseHeader};
+use wire::record::BatchBuilder;
 
 use crate::broker::{Broker, Folder, await_some};
 use crate::client::{Client, TOPIC, produce_request};
@@ -31,7 +31,7 @@ pub(crate) fn read_costs(address: SocketAddr) -> BTreeMap<String, i64> {
     entries.map(|(name, value)| (name.to_owned(), value.parse().expect("a cost is a number"))).collect()
 }
 
-/// Runs `work` and returns the growth of each count of `engine::costs`, summed over the brokers that wrote `logs`, and
+/// Runs `work` and returns the growth of each count of `wire::costs`, summed over the brokers that wrote `logs`, and
 /// divided by `units`.
 pub(crate) fn measure(logs: &[String], units: usize, work: impl FnOnce()) -> BTreeMap<String, f64> {
     let mut costs = BTreeMap::new();
@@ -53,7 +53,7 @@ fn start(folder: &Folder) -> Broker {
 }
 
 fn start_with(folder: &Folder, shards: usize, memory: &str, journal: &str) -> Broker {
-    let cores = vec![engine::io::linux::inherited_cpus()[0].to_string(); shards].join(",");
+    let cores = vec![engine_runtime::io::linux::inherited_cpus()[0].to_string(); shards].join(",");
     let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
     command.args(["--cores", &cores, "--memory", memory]);
     command.args(Some(["--journal", journal]).filter(|_| !journal.is_empty()).iter().flatten());

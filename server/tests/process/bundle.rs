@@ -6,10 +6,10 @@ use std::io::Read;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use engine::protocol::ErrorCode;
-use engine::protocol::messages::corelog_diagnostics::CorelogDiagnosticsRequest;
 use flate2::read::GzDecoder;
 use serde_json::Value;
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::corelog_diagnostics::CorelogDiagnosticsRequest;
 
 use crate::broker::Folder;
 use crate::cli::Cli;

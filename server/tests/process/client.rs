@@ -5,15 +5,15 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use engine::protocol::ErrorCode;
-use engine::protocol::messages::create_topics::CreatableTopic;
-use engine::protocol::messages::fetch::{FetchPartition, FetchTopic};
-use engine::protocol::messages::produce::{PartitionProduceData, TopicProduceData};
-use engine::protocol::messages::{
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::create_topics::CreatableTopic;
+use wire::protocol::messages::fetch::{FetchPartition, FetchTopic};
+use wire::protocol::messages::produce::{PartitionProduceData, TopicProduceData};
+use wire::protocol::messages::{
     CreateTopicsRequest, CreateTopicsResponse, FetchRequest, FetchResponse, ProduceRequest, ProduceResponse,
 };
-use engine::protocol::{Decoder, Message, Records, Request, ResponseHeader, next_frame, request_frame};
-use engine::record::{BatchBuilder, Scratch, batches};
+use wire::protocol::{Decoder, Message, Records, Request, ResponseHeader, next_frame, request_frame};
+use wire::record::{BatchBuilder, Scratch, batches};
 
 /// Socket timeout. It is below the broker's 60 s timeout for unresponsive peers, so a request blocked by such a peer
 /// fails the test.

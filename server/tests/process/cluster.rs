@@ -8,17 +8,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use corelog_broker::security::stores::{Store, Stores, read_file};
 use corelog_broker::security::tls;
-use engine::link::trust::NODE_NAME;
-use engine::metadata::configs::broker_configs::ConfigSource;
-use engine::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
-use engine::protocol::messages::create_topics::{CreatableReplicaAssignment, CreatableTopic, CreateTopicsRequest};
-use engine::protocol::messages::delete_topics::DeleteTopicsRequest;
-use engine::protocol::messages::describe_cluster::{DescribeClusterRequest, DescribeClusterResponse};
-use engine::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
-use engine::protocol::messages::elect_leaders::ElectLeadersRequest;
-use engine::protocol::messages::metadata::MetadataRequest;
-use engine::protocol::{ApiKey, ErrorCode};
+use engine_metadata::metadata::configs::broker_configs::ConfigSource;
+use engine_runtime::link::trust::NODE_NAME;
 use serde_json::Value;
+use wire::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
+use wire::protocol::messages::create_topics::{CreatableReplicaAssignment, CreatableTopic, CreateTopicsRequest};
+use wire::protocol::messages::delete_topics::DeleteTopicsRequest;
+use wire::protocol::messages::describe_cluster::{DescribeClusterRequest, DescribeClusterResponse};
+use wire::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
+use wire::protocol::messages::elect_leaders::ElectLeadersRequest;
+use wire::protocol::messages::metadata::MetadataRequest;
+use wire::protocol::{ApiKey, ErrorCode};
 
 use crate::broker::{Folder, await_some, command, listening, terminate, unsized_command};
 use crate::budgets::large_batch_costs;

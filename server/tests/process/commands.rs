@@ -7,12 +7,12 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use engine::protocol::messages::add_partitions_to_txn::{AddPartitionsToTxnRequest, AddPartitionsToTxnTopic};
-use engine::protocol::messages::find_coordinator::FindCoordinatorRequest;
-use engine::protocol::messages::init_producer_id::InitProducerIdRequest;
-use engine::protocol::messages::produce::ProduceRequest;
-use engine::record::BatchBuilder;
 use serde_json::{Value, json};
+use wire::protocol::messages::add_partitions_to_txn::{AddPartitionsToTxnRequest, AddPartitionsToTxnTopic};
+use wire::protocol::messages::find_coordinator::FindCoordinatorRequest;
+use wire::protocol::messages::init_producer_id::InitProducerIdRequest;
+use wire::protocol::messages::produce::ProduceRequest;
+use wire::record::BatchBuilder;
 
 use crate::broker::{Broker, Folder, await_some};
 use crate::cli::{Cli, Ran};

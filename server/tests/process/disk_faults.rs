@@ -5,7 +5,7 @@
 
 use std::fs;
 
-use engine::protocol::ErrorCode;
+use wire::protocol::ErrorCode;
 
 use super::broker::{Broker, Exited, Folder, INJECTED, command};
 use super::client::Client;

@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use engine::coordinator::partition_of;
-use engine::protocol::messages::alter_partition_reassignments::{
-    AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
-};
+use engine_coordinator::coordinator::partition_of;
 use regex_automata::meta::Regex;
 use serde_json::Value;
+use wire::protocol::messages::alter_partition_reassignments::{
+    AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
+};
 
 use self::members::{Member, commit_offset};
 use crate::broker::{Folder, await_some};

@@ -5,14 +5,14 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 
 use bytes::Bytes;
-use engine::protocol::Records;
-use engine::protocol::messages::create_topics::CreatableTopic;
-use engine::protocol::messages::fetch::{FetchPartition, FetchTopic};
-use engine::protocol::messages::produce::{PartitionProduceData, TopicProduceData};
-use engine::protocol::messages::{
+use wire::protocol::Records;
+use wire::protocol::messages::create_topics::CreatableTopic;
+use wire::protocol::messages::fetch::{FetchPartition, FetchTopic};
+use wire::protocol::messages::produce::{PartitionProduceData, TopicProduceData};
+use wire::protocol::messages::{
     CreateTopicsRequest, CreateTopicsResponse, FetchRequest, FetchResponse, ProduceRequest, ProduceResponse,
 };
-use engine::record::BatchBuilder;
+use wire::record::BatchBuilder;
 
 use crate::broker::{Broker, Exited, Folder, await_some, command};
 use crate::client::{Client, TOPIC};

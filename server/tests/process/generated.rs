@@ -22,17 +22,17 @@ use std::time::Duration;
 
 use codec::Schemas;
 use corelog_broker::apis::Api;
-use engine::metadata::acls::{Operation, PatternType, Permission, ResourceType};
-use engine::protocol::messages::create_acls::AclCreation;
-use engine::protocol::messages::create_topics::CreatableTopic;
-use engine::protocol::messages::metadata::MetadataRequestTopic;
-use engine::protocol::messages::{
-    CreateAclsRequest, CreateTopicsRequest, FindCoordinatorRequest, MetadataRequest, MetadataResponse,
-};
-use engine::protocol::{ApiKey, Decoder, ErrorCode, Message, Request, Uuid, request_frame};
+use engine_metadata::metadata::acls::{Operation, PatternType, Permission, ResourceType};
 use node::{Connection, Node, Outcome};
 use testkit::TestRng;
 use values::{Episode, Values};
+use wire::protocol::messages::create_acls::AclCreation;
+use wire::protocol::messages::create_topics::CreatableTopic;
+use wire::protocol::messages::metadata::MetadataRequestTopic;
+use wire::protocol::messages::{
+    CreateAclsRequest, CreateTopicsRequest, FindCoordinatorRequest, MetadataRequest, MetadataResponse,
+};
+use wire::protocol::{ApiKey, Decoder, ErrorCode, Message, Request, Uuid, request_frame};
 
 use crate::broker::Folder;
 
@@ -279,7 +279,7 @@ fn generated_requests_stay_within_the_limits() {
 #[cfg(feature = "planted")]
 #[test]
 fn generator_finds_planted_bugs() {
-    for bug in engine::planted::Bug::MEMORY_BUGS {
+    for bug in engine_runtime::planted::Bug::MEMORY_BUGS {
         let mut generator = Generator::new(format!("{bug:?}"));
         let mut seeds = (variable("SEED", 0)..).take(50);
         let problem = seeds.find_map(|seed| generator.run(seed, REQUESTS_PER_ROUND).err()).expect("the bug is found");

@@ -1,16 +1,16 @@
 //! Tests `corelog group`, and the metrics of groups.
 
 use engine::node::group_lag::{LagRequest, LagResponse};
-use engine::protocol::ErrorCode;
-use engine::protocol::data::ConsumerProtocolAssignment;
-use engine::protocol::data::consumer_protocol_assignment::TopicPartition;
-use engine::protocol::messages::join_group::JoinGroupRequestProtocol;
-use engine::protocol::messages::offset_commit::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
-use engine::protocol::messages::sync_group::SyncGroupRequestAssignment;
-use engine::protocol::messages::*;
-use engine::protocol::value::encode_value;
-use engine::record::BatchBuilder;
 use serde_json::{Value, json};
+use wire::protocol::ErrorCode;
+use wire::protocol::data::ConsumerProtocolAssignment;
+use wire::protocol::data::consumer_protocol_assignment::TopicPartition;
+use wire::protocol::messages::join_group::JoinGroupRequestProtocol;
+use wire::protocol::messages::offset_commit::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
+use wire::protocol::messages::sync_group::SyncGroupRequestAssignment;
+use wire::protocol::messages::*;
+use wire::protocol::value::encode_value;
+use wire::record::BatchBuilder;
 
 use crate::broker::{Broker, Folder, await_some, command};
 use crate::cli::Cli;

@@ -5,7 +5,7 @@ use std::fs;
 use std::process::Command;
 
 use corelog::cores::parse_cores;
-use engine::io::linux::inherited_cpus;
+use engine_runtime::io::linux::inherited_cpus;
 
 use crate::broker::{Broker, Folder, await_some, command};
 

@@ -8,11 +8,11 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-use engine::protocol::messages::add_raft_voter::{AddRaftVoterRequest, Listener};
-use engine::protocol::messages::api_versions::ApiVersionsRequest;
-use engine::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
-use engine::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 use rcgen::{BasicConstraints, CertificateParams, DistinguishedName, DnType, IsCa, Issuer, KeyPair};
+use wire::protocol::messages::add_raft_voter::{AddRaftVoterRequest, Listener};
+use wire::protocol::messages::api_versions::ApiVersionsRequest;
+use wire::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
+use wire::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 
 use crate::broker::{Folder, await_some, listening};
 use crate::cli::Cli;
@@ -126,7 +126,7 @@ impl Nodes {
     fn command(&self, id: u8, text: &str) -> Command {
         let root = self.folder.path(&id.to_string());
         let text = text.replace("{id}", &id.to_string()).replace(SAMPLE_DIR, root.to_str().unwrap());
-        let core = engine::io::linux::inherited_cpus()[0].to_string();
+        let core = engine_runtime::io::linux::inherited_cpus()[0].to_string();
         let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
         command.args(["--cores", &core, "--memory", "64MiB", "--journal", "32MiB", "--http", "off"]);
         command.env_clear().env("STRIMZI_BROKER_ID", id.to_string()).current_dir(&root).stdin(Stdio::null());
@@ -288,7 +288,8 @@ fn every_setting_of_kafka_takes_effect_or_is_named_in_a_warning() {
     let translated = ["config.providers", "controller.quorum.bootstrap.servers", "security.inter.broker.protocol"];
     let (_, defaults) = file.split_once("\n\n").unwrap();
     for (name, _) in defaults.lines().filter_map(|line| line.split_once('=')) {
-        let has_effect = engine::metadata::configs::config_docs::has_effect(name) || translated.contains(&name);
+        let has_effect =
+            engine_metadata::metadata::configs::config_docs::has_effect(name) || translated.contains(&name);
         // Its only accepted value is the default.
         assert!(has_effect != warned.contains(&name) || name == "principal.builder.class", "{name}: {log}");
     }
@@ -564,7 +565,7 @@ fn a_listener_without_a_host_serves_ipv4_and_ipv6() {
         let request = MetadataRequest { topics: Some(Vec::new()), ..Default::default() };
         let mut client = Client::connect(address).unwrap();
         let advertised = client.request(&request, 12, |it| (it.brokers[0].host.to_string(), it.brokers[0].port));
-        assert_eq!(advertised.unwrap(), (engine::io::linux::canonical_host_name().unwrap(), port.into()));
+        assert_eq!(advertised.unwrap(), (engine_runtime::io::linux::canonical_host_name().unwrap(), port.into()));
     }
 }
 

@@ -1,9 +1,9 @@
 //! Tests batches larger than a regular journal file, which is 2 MiB here.
 
-use engine::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig};
-use engine::protocol::messages::fetch::{FetchPartition, FetchTopic};
-use engine::protocol::messages::{CreateTopicsRequest, CreateTopicsResponse, FetchRequest, FetchResponse};
-use engine::record::BatchBuilder;
+use wire::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig};
+use wire::protocol::messages::fetch::{FetchPartition, FetchTopic};
+use wire::protocol::messages::{CreateTopicsRequest, CreateTopicsResponse, FetchRequest, FetchResponse};
+use wire::record::BatchBuilder;
 
 use crate::broker::{Broker, Folder, unsized_command};
 use crate::client::{Client, TOPIC};

@@ -3,7 +3,7 @@
 
 use std::process::{Command, Stdio};
 
-use engine::io::linux::{has_uring_or_skip, inherited_cpus};
+use engine_runtime::io::linux::{has_uring_or_skip, inherited_cpus};
 
 use crate::broker::{Broker, Exited, Folder, allocated_bytes};
 use crate::client::Client;

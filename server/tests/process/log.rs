@@ -3,13 +3,13 @@
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
 
-use engine::protocol::ErrorCode;
-use engine::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
-use engine::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
-use engine::protocol::messages::incremental_alter_configs::{
+use serde_json::Value;
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
+use wire::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
+use wire::protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
 };
-use serde_json::Value;
 
 use super::broker::{Broker, Folder, await_some, command, listening, terminate};
 use super::client::Client;

@@ -117,7 +117,7 @@ fn a_running_broker_serves_the_documented_metrics() {
 #[test]
 fn each_core_reports_its_cpu_and_busy_time() {
     let folder = Folder::new("metrics-cores");
-    let cpus = engine::io::linux::inherited_cpus();
+    let cpus = engine_runtime::io::linux::inherited_cpus();
     let (first, last) = (cpus[0], cpus[cpus.len() - 1]);
     let (_broker, address) = start_with_metrics(&folder, &["--metadata-cores", &last.to_string()]);
     for (core, cpu) in [first, last].into_iter().enumerate() {
@@ -137,7 +137,7 @@ fn limits_report_their_use_and_capacity() {
     let scraped = await_some("the connection to be counted", || {
         Some(scrape(address)).filter(|scraped| scraped.value("corelog_limit_used{limit=\"connections\"}") == 1.0)
     });
-    for limit in engine::stats::limits::Limit::ALL {
+    for limit in engine_runtime::stats::limits::Limit::ALL {
         let value = |metric: &str| scraped.samples[&format!("corelog_limit_{metric}{{limit=\"{}\"}}", limit.name())];
         assert!(value("used") < value("capacity") && value("reached_total") == 0.0, "{limit:?}");
     }
@@ -149,7 +149,7 @@ fn decompression_is_counted() {
     let (broker, address) = start_with_metrics(&folder, &[]);
     let mut client = Client::connect(broker.address).expect("the broker is listening");
     assert_eq!(client.create_topic().expect("the broker responds"), 0);
-    let mut batch = engine::record::BatchBuilder::new().codec(engine::record::Codec::Lz4);
+    let mut batch = wire::record::BatchBuilder::new().codec(wire::record::Codec::Lz4);
     batch.append(-1, None, Some(&[7; 10_000]), &[]);
     assert_eq!(client.produce_batch(batch.finish()).expect("the broker responds").0, 0);
     assert_eq!(client.produce(&[7; 10_000]).expect("the broker responds").0, 0);
@@ -192,7 +192,7 @@ fn client_activity_is_counted() {
     assert_eq!(after.value("corelog_acknowledged_not_durable_records"), 0.0);
     let is_bucket = |name: &&String| name.starts_with("corelog_request_seconds_bucket{api=\"Produce\"");
     let buckets: Vec<_> = after.samples.keys().filter(is_bucket).collect();
-    assert_eq!(buckets.len(), engine::stats::BUCKETS + 1);
+    assert_eq!(buckets.len(), engine_runtime::stats::BUCKETS + 1);
     assert_eq!(after.value("corelog_request_seconds_bucket{api=\"Produce\",le=\"+Inf\"}"), 3.0);
     // Gauges are published once per second.
     await_some("the partition gauge", || (scrape(address).value("corelog_partitions") == 1.0).then_some(()));

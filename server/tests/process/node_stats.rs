@@ -2,16 +2,16 @@
 
 use std::net::SocketAddr;
 
-use engine::protocol::Request;
-use engine::protocol::messages::create_acls::{AclCreation, CreateAclsRequest, CreateAclsResponse};
-use engine::protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest};
-use engine::protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
-use engine::protocol::messages::delete_topics::DeleteTopicsRequest;
-use engine::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
-use engine::protocol::messages::incremental_alter_configs::{
+use wire::protocol::Request;
+use wire::protocol::messages::create_acls::{AclCreation, CreateAclsRequest, CreateAclsResponse};
+use wire::protocol::messages::create_topics::{CreatableTopic, CreateTopicsRequest};
+use wire::protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
+use wire::protocol::messages::delete_topics::DeleteTopicsRequest;
+use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
+use wire::protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
 };
-use engine::record::BatchBuilder;
+use wire::record::BatchBuilder;
 
 use super::broker::{Folder, await_some};
 use super::cli::Cli;

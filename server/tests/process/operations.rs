@@ -5,10 +5,10 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use engine::protocol::messages::alter_partition_reassignments::{
+use engine_runtime::version::Version;
+use wire::protocol::messages::alter_partition_reassignments::{
     AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
 };
-use engine::version::Version;
 
 use crate::broker::{await_some, terminate};
 use crate::client::TOPIC;

@@ -4,15 +4,15 @@ use std::fs;
 use std::process::{Command, Stdio};
 use std::thread;
 
-use engine::io::linux::inherited_cpus;
-use engine::protocol::ErrorCode;
-use engine::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig};
-use engine::protocol::messages::fetch::{FetchPartition, FetchTopic};
-use engine::protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsTopic};
-use engine::protocol::messages::{
+use engine_runtime::io::linux::inherited_cpus;
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig};
+use wire::protocol::messages::fetch::{FetchPartition, FetchTopic};
+use wire::protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsTopic};
+use wire::protocol::messages::{
     CreateTopicsRequest, CreateTopicsResponse, FetchRequest, FetchResponse, ListOffsetsRequest, ListOffsetsResponse,
 };
-use engine::record::{BatchBuilder, Codec, batches, crc};
+use wire::record::{BatchBuilder, Codec, batches, crc};
 
 use crate::broker::{Broker, Folder, await_some};
 use crate::client::{Client, TOPIC, produce_request};

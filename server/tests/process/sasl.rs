@@ -1,9 +1,9 @@
 //! Tests JAAS files, the OAuth settings that startup requires, and requests in the middle of a SASL exchange.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use engine::protocol::messages::*;
-use engine::protocol::{ErrorCode, Request};
 use serde_json::json;
+use wire::protocol::messages::*;
+use wire::protocol::{ErrorCode, Request};
 
 use crate::broker::{Broker, Folder, command};
 use crate::client::{Client, produce_request};

@@ -1,8 +1,8 @@
 //! Tests the commands of server/docs/scaling.md. scripts/chaos/scaling.sh runs the whole procedures under load.
 
-use engine::protocol::ErrorCode;
-use engine::protocol::messages::corelog_operations::{CorelogOperationsRequest, CorelogOperationsResponse};
 use serde_json::{Value, json};
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::corelog_operations::{CorelogOperationsRequest, CorelogOperationsResponse};
 
 use crate::broker::{Broker, Folder, await_some, command};
 use crate::cli::{Cli, Ran};

@@ -3,10 +3,10 @@
 use std::fs;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use engine::protocol::ErrorCode;
-use engine::protocol::messages::alter_configs::{AlterConfigsRequest, AlterConfigsResource};
-use engine::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 use serde_json::{Value, json};
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::alter_configs::{AlterConfigsRequest, AlterConfigsResource};
+use wire::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 
 use crate::broker::{Folder, await_some};
 use crate::cli::Cli;

@@ -6,11 +6,11 @@ use std::net::{SocketAddr, TcpStream};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
-use engine::link::connection::{Channel, Greeting, Preamble};
-use engine::link::frame::{HEADER_BYTES, Header, Sender};
-use engine::protocol::ErrorCode;
-use engine::protocol::messages::corelog_remote_storage::CorelogRemoteStorageRequest;
-use engine::version::{Version, VersionOffer};
+use engine_runtime::link::connection::{Channel, Greeting, Preamble};
+use engine_runtime::link::frame::{HEADER_BYTES, Header, Sender};
+use engine_runtime::version::{Version, VersionOffer};
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::corelog_remote_storage::CorelogRemoteStorageRequest;
 
 use crate::broker::{Broker, Folder, await_some, command};
 use crate::staging::{OPEN_BY_DEFAULT, Stage, WITH_ACLS, acl, single_broker};

@@ -1,11 +1,11 @@
 //! Tests that no client gets around the limits on settings and partitions, or keeps an operator from blocking it.
 
-use engine::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
-use engine::protocol::ErrorCode;
-use engine::protocol::messages::alter_client_quotas::{
+use engine_metadata::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::alter_client_quotas::{
     AlterClientQuotasRequest, OpData, RequestEntityData, RequestEntryData,
 };
-use engine::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
+use wire::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
 
 use crate::cluster::Cluster;
 

@@ -2,17 +2,17 @@
 
 use std::net::SocketAddr;
 
-use engine::protocol::messages::add_partitions_to_txn::{AddPartitionsToTxnRequest, AddPartitionsToTxnTopic};
-use engine::protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
-use engine::protocol::messages::create_topics::{
+use wire::protocol::messages::add_partitions_to_txn::{AddPartitionsToTxnRequest, AddPartitionsToTxnTopic};
+use wire::protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
+use wire::protocol::messages::create_topics::{
     CreatableReplicaAssignment, CreatableTopic, CreatableTopicConfig, CreateTopicsRequest,
 };
-use engine::protocol::messages::end_txn::EndTxnRequest;
-use engine::protocol::messages::find_coordinator::FindCoordinatorRequest;
-use engine::protocol::messages::init_producer_id::InitProducerIdRequest;
-use engine::protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
-use engine::protocol::{ErrorCode, Request};
-use engine::record::BatchBuilder;
+use wire::protocol::messages::end_txn::EndTxnRequest;
+use wire::protocol::messages::find_coordinator::FindCoordinatorRequest;
+use wire::protocol::messages::init_producer_id::InitProducerIdRequest;
+use wire::protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use wire::protocol::{ErrorCode, Request};
+use wire::record::BatchBuilder;
 
 use crate::broker::{Broker, Folder, await_some, command};
 use crate::client::{Client, produce_request};

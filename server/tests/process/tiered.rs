@@ -8,24 +8,24 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use engine::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
-use engine::protocol::ErrorCode;
-use engine::protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
-use engine::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
-use engine::protocol::messages::delete_acls::{DeleteAclsFilter, DeleteAclsRequest};
-use engine::protocol::messages::end_txn::EndTxnRequest;
-use engine::protocol::messages::find_coordinator::FindCoordinatorRequest;
-use engine::protocol::messages::incremental_alter_configs::{
+use engine_metadata::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
+use serde_json::Value;
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
+use wire::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
+use wire::protocol::messages::delete_acls::{DeleteAclsFilter, DeleteAclsRequest};
+use wire::protocol::messages::end_txn::EndTxnRequest;
+use wire::protocol::messages::find_coordinator::FindCoordinatorRequest;
+use wire::protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
 };
-use engine::protocol::messages::init_producer_id::InitProducerIdRequest;
-use engine::protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
-use engine::protocol::messages::offset_commit::{
+use wire::protocol::messages::init_producer_id::InitProducerIdRequest;
+use wire::protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use wire::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
-use engine::protocol::messages::offset_fetch::OffsetFetchRequest;
-use engine::record::BatchBuilder;
-use serde_json::Value;
+use wire::protocol::messages::offset_fetch::OffsetFetchRequest;
+use wire::record::BatchBuilder;
 
 use crate::broker::await_some;
 use crate::client::{Client, TOPIC, produce_request};

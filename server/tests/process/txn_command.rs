@@ -1,6 +1,6 @@
 //! Tests `corelog txn`.
 
-use engine::protocol::ErrorCode;
+use wire::protocol::ErrorCode;
 
 use crate::broker::Folder;
 use crate::cli::{Cli, Ran};

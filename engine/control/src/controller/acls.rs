@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 
+use engine_metadata::metadata::acls::{AclBinding, AclFilter, CLUSTER_NAME, ResourceType};
+use engine_metadata::metadata::records::MetadataRecord;
+use engine_runtime::io::BYTES_COPIED_PER_COST;
+use wire::protocol::{ApiError, ErrorCode};
+
 use super::Context;
-use crate::io::BYTES_COPIED_PER_COST;
-use crate::metadata::acls::{AclBinding, AclFilter, CLUSTER_NAME, ResourceType};
-use crate::metadata::records::MetadataRecord;
-use crate::protocol::{ApiError, ErrorCode};
 
 /// Maximum number of ACLs that one request may create or delete (Kafka's `AclControlManager.MAX_RECORDS_PER_USER_OP`).
 pub(crate) const MAX_CHANGES_PER_REQUEST: usize = 10_000;
@@ -31,7 +32,7 @@ pub(super) async fn create(context: &mut Context<'_>, bindings: &[AclBinding]) -
 }
 
 /// The number of ACL comparisons that count as one unit of CPU work. A long request counts its work so that it yields
-/// to other tasks regularly; see [`crate::io::YieldBudget`].
+/// to other tasks regularly; see [`engine_runtime::io::YieldBudget`].
 const ACLS_PER_COST: usize = 10;
 
 /// Deletes ACLs. Returns the ACLs that each filter matched.

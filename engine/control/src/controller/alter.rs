@@ -6,15 +6,18 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
+use engine_metadata::metadata::configs::broker_configs::{self, BrokerValues, MIN_INSYNC_REPLICAS, UpdateMode};
+use engine_metadata::metadata::configs::resource_configs::{self, ResourceKind};
+use engine_metadata::metadata::configs::{
+    self, ConfigType, MAX_VALUE_BYTES, dynamic_configs, effective, topic_configs,
+};
+use engine_metadata::metadata::cordon::{self, CORDONED_LOG_DIRS};
+use engine_metadata::metadata::features;
+use engine_metadata::metadata::records::MetadataRecord;
+use wire::protocol::{ApiError, ErrorCode, Uuid};
+
 use super::request::{ConfigChange, ConfigResource, Setting, occurrences};
 use super::{Context, mirrors, remote, topics};
-use crate::metadata::configs::broker_configs::{self, BrokerValues, MIN_INSYNC_REPLICAS, UpdateMode};
-use crate::metadata::configs::resource_configs::{self, ResourceKind};
-use crate::metadata::configs::{self, ConfigType, MAX_VALUE_BYTES, dynamic_configs, effective, topic_configs};
-use crate::metadata::cordon::{self, CORDONED_LOG_DIRS};
-use crate::metadata::features;
-use crate::metadata::records::MetadataRecord;
-use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 /// The code of the IncrementalAlterConfigs operation that sets a value.
 pub const SET: i8 = 0;
@@ -23,7 +26,7 @@ const APPEND: i8 = 2;
 const SUBTRACT: i8 = 3;
 
 /// Estimated CPU time to validate one resource's configs, in microseconds. A long request adds up these estimates in a
-/// [`crate::io::YieldBudget`] to decide when to let other tasks run.
+/// [`engine_runtime::io::YieldBudget`] to decide when to let other tasks run.
 const RESOURCE_COST: usize = 10;
 
 /// Maximum total size of the lists that the APPEND and SUBTRACT operations of one request may result in, in bytes.

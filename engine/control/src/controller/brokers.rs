@@ -13,17 +13,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use engine_metadata::metadata::brokers::{Broker, BrokerStatus, FenceReason};
+use engine_metadata::metadata::image::Topic;
+use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
+use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use engine_runtime::ids::PartitionId;
+use wire::protocol::{ApiError, ErrorCode, Uuid};
+
 use super::Context;
 use super::partition_change::{PartitionChange, has_pending_removal, is_election_overdue};
-use crate::ids::PartitionId;
-use crate::metadata::brokers::{Broker, BrokerStatus, FenceReason};
-use crate::metadata::image::Topic;
-use crate::metadata::partitions::{NO_LEADER, PartitionState};
-use crate::metadata::{MetadataImage, MetadataRecord};
-use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 /// The number of scanned partitions that count as one unit of CPU work. A long request counts its work so that it
-/// yields to other tasks regularly; see [`crate::io::YieldBudget`].
+/// yields to other tasks regularly; see [`engine_runtime::io::YieldBudget`].
 pub(super) const PARTITIONS_PER_COST: usize = 16;
 
 /// A broker process's request to register with the controller.
@@ -63,7 +64,7 @@ pub struct SuspectLogs {
     /// counter could not be read.
     ///
     /// A running broker keeps increasing the counter and reports it to the controller. A restored disk therefore holds
-    /// a lower value than [`NodeInfo::disk_generation`](crate::metadata::brokers::NodeInfo::disk_generation) in the
+    /// a lower value than [`NodeInfo::disk_generation`](engine_metadata::metadata::brokers::NodeInfo::disk_generation) in the
     /// cluster metadata.
     pub disk_generation: Option<u64>,
     /// True if the broker starts without some of its journals, and without `--accept-loss`, because other brokers have

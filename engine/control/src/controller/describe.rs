@@ -5,16 +5,17 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::request::ConfigResource;
-use crate::metadata::configs::broker_configs::{
+use engine_metadata::metadata::configs::broker_configs::{
     self, BROKER_CONFIGS, BrokerConfigDef, BrokerValues, ConfigSource, INTERNAL_CONFIGS, Level, MIN_INSYNC_REPLICAS,
     Settings, UpdateMode,
 };
-use crate::metadata::configs::resource_configs::{self, ResourceKind};
-use crate::metadata::configs::topic_configs::{TOPIC_CONFIGS, TopicConfigDef};
-use crate::metadata::configs::{ConfigDef, ConfigType, MAX_VALUE_BYTES, effective};
-use crate::metadata::image::MetadataImage;
-use crate::protocol::{ApiError, ErrorCode};
+use engine_metadata::metadata::configs::resource_configs::{self, ResourceKind};
+use engine_metadata::metadata::configs::topic_configs::{TOPIC_CONFIGS, TopicConfigDef};
+use engine_metadata::metadata::configs::{ConfigDef, ConfigType, MAX_VALUE_BYTES, effective};
+use engine_metadata::metadata::image::MetadataImage;
+use wire::protocol::{ApiError, ErrorCode};
+
+use super::request::ConfigResource;
 
 /// One config of a resource, as reported by DescribeConfigs.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -156,7 +157,7 @@ fn topic_entries(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> V
 
 /// Returns true if DescribeConfigs lists the config `def` of a topic or group whose overrides are `own`.
 fn is_listed(def: &ConfigDef, own: &BTreeMap<String, String>) -> bool {
-    own.contains_key(def.name) || !crate::metadata::configs::LISTED_ONLY_IF_SET.contains(&def.name)
+    own.contains_key(def.name) || !engine_metadata::metadata::configs::LISTED_ONLY_IF_SET.contains(&def.name)
 }
 
 /// Returns those config entries of a new topic that can differ from [`topic_defaults`]. These are the topic's overrides
@@ -297,9 +298,10 @@ fn entry(def: &ConfigDef, value: Option<String>, mut synonyms: Vec<ConfigSynonym
 
 #[cfg(test)]
 mod tests {
+    use engine_metadata::metadata::records::MetadataRecord;
+    use wire::protocol::Uuid;
+
     use super::*;
-    use crate::metadata::records::MetadataRecord;
-    use crate::protocol::Uuid;
 
     fn shown<'a>(entries: &'a [ConfigEntry], name: &str) -> &'a ConfigEntry {
         entries.iter().find(|entry| entry.name == name).expect("the config has an entry")

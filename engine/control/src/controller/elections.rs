@@ -4,15 +4,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
+use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use wire::protocol::{ApiError, ErrorCode, Uuid};
+
 use super::Context;
 use super::brokers::{PARTITIONS_PER_COST, change_partitions};
 use super::operations::can_take_over;
 use super::partition_change::{PartitionChange, needs_unclean_election};
 use super::placement;
 use super::request::truncate_name;
-use crate::metadata::partitions::{NO_LEADER, PartitionState};
-use crate::metadata::{MetadataImage, MetadataRecord};
-use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 /// Maximum number of partitions moved to their preferred leader in one automatic rebalance.
 const MAX_PREFERRED_ELECTIONS: usize = 1_000;

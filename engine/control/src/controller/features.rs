@@ -4,17 +4,18 @@
 
 use std::collections::BTreeSet;
 
-use super::Context;
-use super::request::truncate_name;
-use crate::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
-use crate::metadata::features::{
+use engine_metadata::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
+use engine_metadata::metadata::features::{
     CORELOG_VERSION, ELIGIBLE_LEADER_REPLICAS_VERSION, KRAFT_VERSION, METADATA_VERSION, find, level, max_version_of,
     version,
 };
-use crate::metadata::image::MetadataImage;
-use crate::metadata::records::MetadataRecord;
-use crate::protocol::{ApiError, ErrorCode};
-use crate::version::Version;
+use engine_metadata::metadata::image::MetadataImage;
+use engine_metadata::metadata::records::MetadataRecord;
+use engine_runtime::version::Version;
+use wire::protocol::{ApiError, ErrorCode};
+
+use super::Context;
+use super::request::truncate_name;
 
 /// A requested change of a feature's finalized level.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -188,8 +189,9 @@ fn metadata_downgrade_error(level: i16, upgrade_type: i8) -> ApiError {
 
 #[cfg(test)]
 mod tests {
+    use engine_metadata::metadata::features::STREAMS_VERSION;
+
     use super::*;
-    use crate::metadata::features::STREAMS_VERSION;
 
     #[test]
     fn only_supported_levels_are_finalized() {

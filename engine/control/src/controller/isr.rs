@@ -9,15 +9,16 @@
 
 use std::collections::BTreeSet;
 
+use engine_metadata::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
+use engine_metadata::metadata::partitions::{IsrChange, PartitionState};
+use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use engine_runtime::ids::PartitionId;
+use wire::protocol::{ErrorCode, Uuid};
+
 use super::Context;
 use super::brokers::change_partitions;
 use super::entry_space::EntrySpace;
 use super::partition_change::{PartitionChange, has_pending_removal};
-use crate::ids::PartitionId;
-use crate::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
-use crate::metadata::partitions::{IsrChange, PartitionState};
-use crate::metadata::{MetadataImage, MetadataRecord};
-use crate::protocol::{ErrorCode, Uuid};
 
 /// Handles AlterPartition and returns one result per change.
 pub(super) async fn alter(

@@ -8,19 +8,20 @@ mod topics;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Context, TopicName, acls};
-use crate::ids::PartitionId;
-use crate::link::field::{fields, variants};
-use crate::metadata::acls::{AclBinding, ResourceType};
-use crate::metadata::configs::topic_configs::is_read_only;
-use crate::metadata::mirrors::{
+use engine_metadata::metadata::acls::{AclBinding, ResourceType};
+use engine_metadata::metadata::configs::topic_configs::is_read_only;
+use engine_metadata::metadata::mirrors::{
     self, Mirror, MirrorSettings, MirroredTopic, PartitionUpdate, Phase, Position, Seal, is_copied_config,
 };
-use crate::metadata::partitions::PartitionState;
-use crate::metadata::remote::{MAX_SAVED_PRODUCER_ID, RESTORE_PRODUCER_ID_GAP};
-use crate::metadata::{MetadataRecord, random_id};
-use crate::protocol::{ApiError, ErrorCode, Uuid};
+use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::metadata::remote::{MAX_SAVED_PRODUCER_ID, RESTORE_PRODUCER_ID_GAP};
+use engine_metadata::metadata::{MetadataRecord, random_id};
+use engine_runtime::ids::PartitionId;
+use engine_runtime::link::field::{fields, variants};
 pub use topics::SourceTopic;
+use wire::protocol::{ApiError, ErrorCode, Uuid};
+
+use super::{Context, TopicName, acls};
 
 /// The maximum number of mirrors. Each has connections on every core.
 pub const MAX_MIRRORS: usize = 16;

@@ -32,22 +32,22 @@ pub mod voters;
 
 use std::sync::Arc;
 
+use engine_metadata::metadata::acls::Permission;
+use engine_metadata::metadata::image::ApplyError;
+use engine_metadata::metadata::{MetadataImage, MetadataRecord, Settings};
+use engine_runtime::ids::CoordinatorKind;
+use engine_runtime::io::{LocalFuture, YieldBudget};
+use engine_runtime::limits::INTERNAL_PARTITIONS;
+use engine_runtime::stats::limits::{Limit, LimitTable};
+use entry_space::EntrySpace;
+use isr::ElrUpdate;
+use wire::protocol::{ApiError, ErrorCode, Uuid};
+
 pub use describe::{ConfigEntry, ConfigSynonym, describe, topic_defaults};
 pub use request::{
     ConfigChange, ConfigResource, ControllerReply, ControllerRequest, CreatedTopic, DeletedTopic, NewPartitions,
     NewTopic, NewTopicState, ProducerIds, Setting, TopicName,
 };
-
-use crate::ids::CoordinatorKind;
-use crate::io::{LocalFuture, YieldBudget};
-use crate::limits::INTERNAL_PARTITIONS;
-use crate::metadata::acls::Permission;
-use crate::metadata::image::ApplyError;
-use crate::metadata::{MetadataImage, MetadataRecord, Settings};
-use crate::protocol::{ApiError, ErrorCode, Uuid};
-use crate::stats::limits::{Limit, LimitTable};
-use entry_space::EntrySpace;
-use isr::ElrUpdate;
 
 /// The bytes of each internal topic's configs that do not count towards [`MetadataLimits::setting_bytes`]. They cover
 /// the configs with which a broker creates the topic, because groups and transactions depend on it.
@@ -309,7 +309,10 @@ impl Controller {
             }
         };
         debug_assert!(
-            context.records.iter().all(|record| record.exists_in(crate::metadata::features::version(&self.image))),
+            context
+                .records
+                .iter()
+                .all(|record| record.exists_in(engine_metadata::metadata::features::version(&self.image))),
             "a new kind of metadata record must wait until the cluster has finalized its version"
         );
         if !self.has_memory_for(request, &after) {

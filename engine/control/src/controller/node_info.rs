@@ -1,9 +1,10 @@
 //! The information that each node announces at startup: its supported features and its endpoint (KIP-919).
 
+use engine_metadata::metadata::brokers::{NodeInfo, Voter};
+use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use wire::protocol::Uuid;
+
 use super::Context;
-use crate::metadata::brokers::{NodeInfo, Voter};
-use crate::metadata::{MetadataImage, MetadataRecord};
-use crate::protocol::Uuid;
 
 /// A node's report of its address and capabilities to the controller.
 #[derive(Debug, Clone, PartialEq, Eq)]

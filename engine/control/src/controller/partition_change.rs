@@ -9,8 +9,8 @@
 //! `engine/docs/replication.md` specifies this behavior. Its rules R13 to R16 cover fencing, registration, the ELR and
 //! elections. R22 covers unclean elections, and R23 the delayed removal of fenced brokers from an ISR.
 
-use crate::metadata::MetadataImage;
-use crate::metadata::partitions::{NO_LEADER, PartitionState};
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
 
 /// Returns true if the ISR has both fenced and unfenced members, which means that the fenced ones are waiting to be
 /// removed.

@@ -6,16 +6,17 @@
 
 use std::collections::BTreeMap;
 
+use engine_metadata::metadata::configs::topic_configs::{RegistryOwner, registry_owner};
+use engine_metadata::metadata::cordon::CORDONED_LOG_DIRS;
+use engine_metadata::metadata::image::Topic;
+use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::metadata::{MetadataImage, Settings};
+use engine_runtime::ids::CoordinatorKind;
+use wire::protocol::{ApiError, ErrorCode};
+
 use super::Context;
 use super::request::NewTopic;
 use super::topics::MAX_PARTITIONS_PER_REQUEST;
-use crate::ids::CoordinatorKind;
-use crate::metadata::configs::topic_configs::{RegistryOwner, registry_owner};
-use crate::metadata::cordon::CORDONED_LOG_DIRS;
-use crate::metadata::image::Topic;
-use crate::metadata::partitions::PartitionState;
-use crate::metadata::{MetadataImage, Settings};
-use crate::protocol::{ApiError, ErrorCode};
 
 /// Returns the replicas of each partition of a new topic, leader first. There is at least one partition, and each has
 /// at least one replica.

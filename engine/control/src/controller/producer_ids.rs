@@ -2,10 +2,11 @@
 //!
 //! The unused part of a block is skipped after a restart, so no id is issued twice.
 
+use engine_metadata::metadata::records::MetadataRecord;
+use wire::protocol::{ApiError, ErrorCode};
+
 use super::Context;
 use super::request::ProducerIds;
-use crate::metadata::records::MetadataRecord;
-use crate::protocol::{ApiError, ErrorCode};
 
 /// Maximum number of producer ids that one request can allocate.
 pub(crate) const MAX_BLOCK: i32 = 1_000_000;

@@ -5,13 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use super::Context;
-use crate::metadata::quotas::{
+use engine_metadata::metadata::quotas::{
     CONNECTION_CREATION_RATE, CONSUMER_BYTE_RATE, CONTROLLER_MUTATION_RATE, Entity, EntityType, PRODUCER_BYTE_RATE,
     REQUEST_PERCENTAGE, address,
 };
-use crate::metadata::records::MetadataRecord;
-use crate::protocol::{ApiError, ErrorCode};
+use engine_metadata::metadata::records::MetadataRecord;
+use wire::protocol::{ApiError, ErrorCode};
+
+use super::Context;
 
 /// A change of one entity's quotas.
 #[derive(Debug, Clone, PartialEq)]

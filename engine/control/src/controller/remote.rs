@@ -5,19 +5,19 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use engine_metadata::metadata::configs::broker_configs::BrokerValues;
+use engine_metadata::metadata::configs::topic_configs::{TopicConfig, is_tiered};
+use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState, UNSAFE_RECOVERY_EPOCH_BUMP};
+use engine_metadata::metadata::remote::{MAX_SAVED_PRODUCER_ID, RemotePointer};
+pub use engine_metadata::metadata::remote::{PointerChange, RemoteChange};
+use engine_metadata::metadata::{MetadataImage, MetadataRecord, is_internal};
+use engine_runtime::ids::PartitionId;
+use engine_runtime::limits::MAX_LOG_END_OFFSET;
+use engine_runtime::link::field::variants;
+use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use super::partition_change::PartitionChange;
 use super::{Context, NewTopic, topics};
-use crate::ids::PartitionId;
-use crate::limits::MAX_LOG_END_OFFSET;
-use crate::link::field::variants;
-use crate::metadata::configs::broker_configs::BrokerValues;
-use crate::metadata::configs::topic_configs::{TopicConfig, is_tiered};
-use crate::metadata::partitions::{NO_LEADER, PartitionState, UNSAFE_RECOVERY_EPOCH_BUMP};
-use crate::metadata::remote::{MAX_SAVED_PRODUCER_ID, RemotePointer};
-pub use crate::metadata::remote::{PointerChange, RemoteChange};
-use crate::metadata::{MetadataImage, MetadataRecord, is_internal};
-use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 type Configs = BTreeMap<String, String>;
 

@@ -5,6 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use engine_metadata::metadata::acls::{AclBinding, AclFilter};
+use engine_metadata::metadata::brokers::{Broker, Voter};
+use engine_metadata::metadata::mirrors::PartitionUpdate;
+use engine_metadata::metadata::partitions::IsrChange;
+use engine_metadata::metadata::scram::Secret;
+use engine_metadata::metadata::tokens::DelegationToken;
+use engine_runtime::ids::PartitionId;
+use engine_runtime::link::field::variants;
+use wire::protocol::{ApiError, ErrorCode, Uuid};
+
 use super::brokers::{Fencing, Registration};
 use super::describe::ConfigEntry;
 use super::elections::{ElectionType, Reassignment};
@@ -16,15 +26,6 @@ use super::quotas::QuotaAlteration;
 use super::remote::{RemoteChange, RemoteRestore};
 use super::scram::ScramAlteration;
 use super::voters::QuorumState;
-use crate::ids::PartitionId;
-use crate::link::field::variants;
-use crate::metadata::acls::{AclBinding, AclFilter};
-use crate::metadata::brokers::{Broker, Voter};
-use crate::metadata::mirrors::PartitionUpdate;
-use crate::metadata::partitions::IsrChange;
-use crate::metadata::scram::Secret;
-use crate::metadata::tokens::DelegationToken;
-use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 /// A config name and value. The protocol allows a null value, which validation rejects.
 pub type Setting = (String, Option<String>);
@@ -146,7 +147,7 @@ pub enum ControllerRequest {
     /// only if the cluster has none yet. The secret is used to derive fake salts for unknown users.
     InitScram {
         /// The secret from which fake SCRAM salts for unknown users are derived, so that a login attempt does not
-        /// reveal whether a user exists. It is stored as [`crate::metadata::image::MetadataImage::scram_secret`] unless
+        /// reveal whether a user exists. It is stored as [`engine_metadata::metadata::image::MetadataImage::scram_secret`] unless
         /// the cluster already has one.
         secret: Secret,
         /// The initial SCRAM user credentials. They are created only if the cluster has none.

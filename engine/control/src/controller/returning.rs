@@ -11,9 +11,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::io::Instant;
-use crate::metadata::MetadataImage;
-use crate::metadata::brokers::FenceReason;
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::brokers::FenceReason;
+use engine_runtime::io::Instant;
 
 /// The delay for a broker without recent failures.
 const MIN_DELAY: Duration = Duration::from_secs(5);
@@ -79,9 +79,10 @@ impl ReturningBrokers {
 
 #[cfg(test)]
 mod tests {
+    use engine_metadata::metadata::MetadataRecord;
+    use engine_metadata::metadata::brokers::{Broker, BrokerStatus};
+
     use super::*;
-    use crate::metadata::MetadataRecord;
-    use crate::metadata::brokers::{Broker, BrokerStatus};
 
     fn image(fence: Option<FenceReason>) -> MetadataImage {
         let mut image = MetadataImage::default();

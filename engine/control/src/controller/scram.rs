@@ -5,11 +5,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use engine_metadata::metadata::records::MetadataRecord;
+use engine_metadata::metadata::scram::{Credentials, ScramCredential, ScramMechanism, Secret};
+pub use engine_runtime::scram::MIN_ITERATIONS;
+use wire::protocol::{ApiError, ErrorCode};
+
 use super::Context;
-use crate::metadata::records::MetadataRecord;
-use crate::metadata::scram::{Credentials, ScramCredential, ScramMechanism, Secret};
-use crate::protocol::{ApiError, ErrorCode};
-pub use crate::scram::MIN_ITERATIONS;
 
 /// The highest accepted SCRAM iteration count.
 pub const MAX_ITERATIONS: i32 = 16_384;
@@ -47,7 +48,7 @@ pub struct SaltedPassword {
 }
 
 /// The estimated CPU time, in microseconds, of the hashes that derive one SCRAM credential's keys. It is charged to a
-/// [`crate::io::YieldBudget`], so that a request with many credentials yields to other tasks.
+/// [`engine_runtime::io::YieldBudget`], so that a request with many credentials yields to other tasks.
 const HASHES_COST: usize = 5;
 
 /// Alters credentials and returns one result per user. Each user's changes are atomic.

@@ -17,13 +17,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::brokers::FenceReason;
+pub use engine_metadata::metadata::session_timing::SessionTiming;
+use engine_runtime::io::Instant;
+use wire::protocol::Uuid;
+
 use super::brokers::{Fencing, Registration};
 use super::request::ControllerRequest;
-use crate::io::Instant;
-use crate::metadata::MetadataImage;
-use crate::metadata::brokers::FenceReason;
-pub use crate::metadata::session_timing::SessionTiming;
-use crate::protocol::Uuid;
 
 /// How long the controller waits for more brokers to confirm that they are alive, once the first has done so.
 ///

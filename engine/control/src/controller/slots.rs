@@ -13,12 +13,13 @@
 
 use std::collections::BTreeMap;
 
+use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::metadata::slots::{Role, ShardCounts};
+use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use wire::protocol::Uuid;
+
 use super::Context;
 use super::brokers::PARTITIONS_PER_COST;
-use crate::metadata::partitions::PartitionState;
-use crate::metadata::slots::{Role, ShardCounts};
-use crate::metadata::{MetadataImage, MetadataRecord};
-use crate::protocol::Uuid;
 
 /// Gives a slot to every replica in the records of `context` that has none.
 pub(super) async fn assign(context: &mut Context<'_>) {

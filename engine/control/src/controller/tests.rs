@@ -1,21 +1,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use engine_metadata::metadata::acls::{
+    AclBinding, AclFilter, AclRule, Operation, PatternFilter, PatternType, Permission, ResourcePattern, ResourceType,
+};
+use engine_metadata::metadata::brokers::{Broker, Voter};
+use engine_metadata::metadata::configs::topic_configs::TopicConfig;
+use engine_metadata::metadata::features::{
+    ELIGIBLE_LEADER_REPLICAS_VERSION, METADATA_VERSION, SHARE_VERSION, local_node_info,
+};
+use engine_metadata::metadata::image::Topic;
+use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::metadata::records;
+use engine_runtime::limits::INTERNAL_PARTITIONS;
 use futures_lite::future::block_on;
+use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use super::features::FeatureUpdate;
 use super::*;
-use crate::limits::INTERNAL_PARTITIONS;
-use crate::metadata::acls::{
-    AclBinding, AclFilter, AclRule, Operation, PatternFilter, PatternType, Permission, ResourcePattern, ResourceType,
-};
-use crate::metadata::brokers::{Broker, Voter};
-use crate::metadata::configs::topic_configs::TopicConfig;
-use crate::metadata::features::{ELIGIBLE_LEADER_REPLICAS_VERSION, METADATA_VERSION, SHARE_VERSION, local_node_info};
-use crate::metadata::image::Topic;
-use crate::metadata::partitions::PartitionState;
-use crate::metadata::records;
-use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 mod min_isr;
 mod operations;
@@ -127,7 +129,7 @@ const SUBTRACT: i8 = 3;
 
 #[test]
 fn a_large_topic_is_restored_in_repeatable_steps() {
-    use crate::metadata::remote::RemotePointer;
+    use engine_metadata::metadata::remote::RemotePointer;
     let mut cluster = Cluster::new(&[("remote.log.storage.system.enable", "true")]);
     let id = Uuid([7; 16]);
     let tiered = with_config("remote.storage.enable", "true");
@@ -593,7 +595,7 @@ fn feature_level_requires_support_of_all_nodes() {
     });
     let disabled = MetadataRecord::Feature { name: SHARE_VERSION.to_owned(), level: 0 };
     cluster.controller.apply(&[&voters[..], &[disabled]].concat(), 2).expect("the records apply");
-    let mut node_info = local_node_info(crate::version::Version::LATEST, None);
+    let mut node_info = local_node_info(engine_runtime::version::Version::LATEST, None);
     node_info.features.remove(SHARE_VERSION);
     let announcement = node_info::NodeAnnouncement { id: 2, directory_id, address: "new:9093".to_owned(), node_info };
     let wrong_directory = node_info::NodeAnnouncement { directory_id: Uuid([3; 16]), ..announcement.clone() };
@@ -825,7 +827,7 @@ fn format_record(record: &MetadataRecord, name_of: impl Fn(&Uuid) -> String) -> 
 #[test]
 fn decisions_match_golden_file() {
     let mut cluster = Cluster::new(&[]);
-    crate::golden::check(include_str!("golden.txt"), |line| {
+    engine_runtime::golden::check(include_str!("golden.txt"), |line| {
         let words: Vec<&str> = line.split(' ').collect();
         let number = |word: &str| word.parse().expect("the argument is a number");
         let request = match words[..] {

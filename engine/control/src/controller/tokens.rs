@@ -3,11 +3,12 @@
 //!
 //! Invariant: an expired token never becomes valid again.
 
+use engine_metadata::metadata::records::MetadataRecord;
+use engine_metadata::metadata::tokens::{DelegationToken, Tokens};
+use engine_runtime::stats::limits::Limit;
+use wire::protocol::{ApiError, ErrorCode};
+
 use super::Context;
-use crate::metadata::records::MetadataRecord;
-use crate::metadata::tokens::{DelegationToken, Tokens};
-use crate::protocol::{ApiError, ErrorCode};
-use crate::stats::limits::Limit;
 
 /// The divisor that limits delegation tokens to half of the memory budget that they share with configs, ACLs, quotas
 /// and credentials.

@@ -5,19 +5,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use engine_metadata::metadata::configs::topic_configs;
+use engine_metadata::metadata::image::Topic;
+use engine_metadata::metadata::min_isr::default_min_isr;
+use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::metadata::{MetadataRecord, random_id};
+use engine_runtime::ids::CoordinatorKind;
+use engine_runtime::limits::INTERNAL_PARTITIONS;
+use engine_runtime::stats::limits::Limit;
+use wire::protocol::{ApiError, ErrorCode, Uuid};
+
 use super::request::{
     CreatedTopic, DeletedTopic, NewPartitions, NewTopic, NewTopicState, Setting, TopicName, occurrences,
 };
 use super::{Context, alter, describe, elections, mirrors, placement, remote};
-use crate::ids::CoordinatorKind;
-use crate::limits::INTERNAL_PARTITIONS;
-use crate::metadata::configs::topic_configs;
-use crate::metadata::image::Topic;
-use crate::metadata::min_isr::default_min_isr;
-use crate::metadata::partitions::PartitionState;
-use crate::metadata::{MetadataRecord, random_id};
-use crate::protocol::{ApiError, ErrorCode, Uuid};
-use crate::stats::limits::Limit;
 
 /// Maximum length of a topic name, as in Kafka's `Topic.java`. The name must fit in a directory name.
 pub const MAX_NAME_BYTES: usize = 249;
@@ -25,7 +26,7 @@ pub const MAX_NAME_BYTES: usize = 249;
 /// `ReplicationControlManager.MAX_PARTITIONS_PER_BATCH`).
 pub const MAX_PARTITIONS_PER_REQUEST: usize = 10_000;
 /// The estimated CPU cost of describing one topic's configs. A long request adds up such costs so that it yields to
-/// other tasks regularly; see [`crate::io::YieldBudget`].
+/// other tasks regularly; see [`engine_runtime::io::YieldBudget`].
 const DESCRIBE_COST: usize = 50;
 /// The name of Kafka's metadata log, which clients cannot use as a topic name.
 const CLUSTER_METADATA: &str = "__cluster_metadata";

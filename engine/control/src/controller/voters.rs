@@ -3,11 +3,12 @@
 //!
 //! Error codes match Kafka's `AddVoterHandler` and `RemoveVoterHandler`.
 
+use engine_metadata::metadata::MetadataRecord;
+use engine_metadata::metadata::brokers::Voter;
+use engine_metadata::metadata::operations::Goal;
+use wire::protocol::{ApiError, ErrorCode, Uuid};
+
 use super::Context;
-use crate::metadata::MetadataRecord;
-use crate::metadata::brokers::Voter;
-use crate::metadata::operations::Goal;
-use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 /// The static config that lets the active controller restore the vote of a node whose disk was replaced.
 pub const AUTO_REPLACE_DISK: &str = "controller.auto.replace.disk";

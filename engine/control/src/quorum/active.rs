@@ -12,6 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_metadata::metadata::records::encode_all;
+use engine_metadata::metadata::{MetadataDelta, MetadataImage, MetadataRecord};
+use engine_runtime::io::{Instant, Io, YieldBudget};
+use engine_runtime::link::frame::Sender;
+use wire::protocol::{ApiError, ErrorCode};
 
 use super::message::SnapshotPart;
 use super::storage::raft_log::MAX_ENTRY_BYTES;
@@ -21,11 +26,6 @@ use crate::controller::returning::ReturningBrokers;
 use crate::controller::sessions::{Admission, Sessions};
 use crate::controller::voters::{AUTO_JOIN, AUTO_REPLACE_DISK};
 use crate::controller::{Controller, ControllerReply, ControllerRequest, Decision};
-use crate::io::{Instant, Io, YieldBudget};
-use crate::link::frame::Sender;
-use crate::metadata::records::encode_all;
-use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord};
-use crate::protocol::{ApiError, ErrorCode};
 
 /// Maximum number of controller requests that share one entry.
 const MAX_REQUESTS_PER_COMMIT: usize = 1024;

@@ -11,9 +11,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::link::field::fields;
-use crate::metadata::random_id;
-use crate::protocol::Uuid;
+use engine_metadata::metadata::random_id;
+use engine_runtime::link::field::fields;
+use wire::protocol::Uuid;
 
 /// The identity of a node's metadata directory, written at its first startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub struct Identity {
     pub directory_id: Uuid,
     /// The node ids in `--controllers` at the first startup. Includes this node if it is an initial controller.
     /// Empty on a single node, until its first startup with `--controllers`. A node that knows only bootstrap servers
-    /// has the single id [`crate::link::connection::ANY_NODE`].
+    /// has the single id [`engine_runtime::link::connection::ANY_NODE`].
     pub controllers: BTreeSet<i32>,
 }
 fields!(Identity { node_id, directory_id, controllers });

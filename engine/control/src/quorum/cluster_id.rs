@@ -9,8 +9,9 @@
 
 use std::collections::BTreeMap;
 
+use engine_metadata::metadata::MetadataImage;
+
 use super::bootstrap::{Hello, Identity};
-use crate::metadata::MetadataImage;
 
 /// Maximum length of a chosen cluster id in bytes.
 const MAX_ID_BYTES: usize = 255;

@@ -8,12 +8,13 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use engine_runtime::io::Io;
+use engine_runtime::link::frame::Sender;
+use engine_runtime::link::peers::Peers;
+use wire::protocol::Uuid;
+
 use super::bootstrap::{Hello, Identity};
 use super::message::Message;
-use crate::io::Io;
-use crate::link::frame::Sender;
-use crate::link::peers::Peers;
-use crate::protocol::Uuid;
 
 /// The pause between two attempts to identify one server.
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);

@@ -10,7 +10,13 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_metadata::metadata::operations::{Goal, OperationState, Work};
+use engine_metadata::metadata::{MetadataImage, Settings};
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Io, YieldBudget};
+use engine_runtime::link::peers::Peers;
 use futures_lite::future::or;
+use wire::protocol::{ApiError, ErrorCode};
 
 use super::active::Requester;
 use super::member::Member;
@@ -23,12 +29,6 @@ use crate::controller::operations::status::Notes;
 use crate::controller::operations::steps::{Move, Step};
 use crate::controller::operations::{View, checks};
 use crate::controller::{ControllerReply, ControllerRequest};
-use crate::io::local::Notify;
-use crate::io::{Io, YieldBudget};
-use crate::link::peers::Peers;
-use crate::metadata::operations::{Goal, OperationState, Work};
-use crate::metadata::{MetadataImage, Settings};
-use crate::protocol::{ApiError, ErrorCode};
 
 /// The interval between the steps of running operations.
 const STEP_INTERVAL: Duration = Duration::from_millis(200);

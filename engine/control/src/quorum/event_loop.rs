@@ -19,6 +19,12 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_metadata::metadata::{MetadataImage, MetadataRecord, brokers, features, random_id};
+use engine_runtime::io::{Instant, Io};
+use engine_runtime::limits::FILE_CHECK_INTERVAL;
+use engine_runtime::link::connection::{RECONNECT_DELAY, TrafficClass};
+use engine_runtime::link::frame::Sender;
+use engine_runtime::link::peers::{AddressBook, Event, Peers};
 use futures_lite::future::or;
 
 use super::active::QuorumController;
@@ -34,12 +40,6 @@ use super::storage::raft_log::{RaftLog, RaftLogRecord};
 use super::voter::{RaftMessage, Voter};
 use crate::controller::sessions::Sessions;
 use crate::controller::{Controller, ControllerReply, ControllerRequest};
-use crate::io::{Instant, Io};
-use crate::limits::FILE_CHECK_INTERVAL;
-use crate::link::connection::{RECONNECT_DELAY, TrafficClass};
-use crate::link::frame::Sender;
-use crate::link::peers::{AddressBook, Event, Peers};
-use crate::metadata::{MetadataImage, MetadataRecord, brokers, features, random_id};
 
 /// Maximum idle time between two iterations of the event loop during bootstrap, and while a change is in progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

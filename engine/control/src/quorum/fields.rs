@@ -1,6 +1,8 @@
 //! The encoding of the parts of controller requests and replies between nodes.
 //!
-//! See [`crate::link::field`] for how to add a field or a variant.
+//! See [`engine_runtime::link::field`] for how to add a field or a variant.
+
+use engine_runtime::link::field::{fields, sent_as, variants};
 
 use crate::controller::brokers::{Fencing, Registration, SuspectLogs};
 use crate::controller::elections::{ElectionType, Reassignment};
@@ -16,7 +18,6 @@ use crate::controller::{
     ConfigChange, ConfigEntry, ConfigResource, ConfigSynonym, CreatedTopic, DeletedTopic, NewPartitions, NewTopic,
     NewTopicState, ProducerIds, TopicName,
 };
-use crate::link::field::{fields, sent_as, variants};
 
 variants!(Step {
     1 => Start { goal, cause, throttle, queued, now_ms },

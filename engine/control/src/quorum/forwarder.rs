@@ -9,11 +9,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use engine_runtime::io::{Instant, local};
+use engine_runtime::link::connection::TrafficClass;
+use wire::protocol::{ApiError, ErrorCode};
+
 use super::message::{ForwardedRequest, request_class};
 use crate::controller::{ControllerReply, ControllerRequest};
-use crate::io::{Instant, local};
-use crate::link::connection::TrafficClass;
-use crate::protocol::{ApiError, ErrorCode};
 
 /// Interval at which an unanswered request is resent to the same controller.
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);

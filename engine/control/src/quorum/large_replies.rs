@@ -9,15 +9,15 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use engine_runtime::io::Instant;
+use engine_runtime::link::connection::TrafficClass;
+use engine_runtime::link::field::{Decoder, Encoder, Field};
+use engine_runtime::link::peers::PeerMessage;
+use engine_runtime::version::Version;
+use wire::protocol::Uuid;
 
 use super::forwarder::REQUEST_TIMEOUT;
 use super::message::Message;
-use crate::io::Instant;
-use crate::link::connection::TrafficClass;
-use crate::link::field::{Decoder, Encoder, Field};
-use crate::link::peers::PeerMessage;
-use crate::protocol::Uuid;
-use crate::version::Version;
 
 /// The encoded size from which a reply is large.
 const MIN_REPLY_BYTES: usize = 16 << 10;

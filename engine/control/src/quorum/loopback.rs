@@ -5,8 +5,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use engine_runtime::io::local;
+
 use crate::controller::{ControllerReply, ControllerRequest};
-use crate::io::local;
 
 /// The outstanding controller requests of a single node, each with a number.
 #[derive(Default)]

@@ -17,7 +17,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine_metadata::metadata::brokers::Broker;
+use engine_metadata::metadata::{MetadataDelta, MetadataImage, MetadataRecord, NewImage, Settings, random_id};
+use engine_runtime::io::local::{self, Notify};
+use engine_runtime::io::{Class, Instant, Io, LocalFuture, Stream};
+use engine_runtime::link::connection::{ANY_NODE, Greeting, Handover, TrafficClass};
+use engine_runtime::link::frame::Sender;
+use engine_runtime::link::peers::{Event, PeerMessage, Peers};
+use engine_runtime::link::trust::Trust;
+use engine_runtime::version::{Version, VersionOffer};
 use futures_lite::future::or;
+use wire::protocol::Uuid;
 
 use super::bootstrap::{BootstrapRecord, Identity};
 use super::cluster_id::ChosenClusterId;
@@ -34,16 +44,6 @@ use crate::controller::brokers::{Registration, SuspectLogs};
 use crate::controller::operations::load::LoadReport;
 use crate::controller::sessions::{Heartbeat, SessionTiming};
 use crate::controller::{ControllerReply, ControllerRequest, MetadataLimits};
-use crate::io::local::{self, Notify};
-use crate::io::{Class, Instant, Io, LocalFuture, Stream};
-use crate::link::connection::{ANY_NODE, Greeting, Handover, TrafficClass};
-use crate::link::frame::Sender;
-use crate::link::peers::{Event, PeerMessage, Peers};
-use crate::link::trust::Trust;
-use crate::metadata::brokers::Broker;
-use crate::metadata::{MetadataDelta, MetadataImage, MetadataRecord, NewImage, Settings, random_id};
-use crate::protocol::Uuid;
-use crate::version::{Version, VersionOffer};
 
 /// How often this node checks on its unanswered requests to the controller. Until its broker is registered, it also
 /// sends heartbeats at this interval.

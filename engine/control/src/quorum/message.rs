@@ -4,7 +4,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_runtime::io::Instant;
+use engine_runtime::link::connection::TrafficClass;
+use engine_runtime::link::field::{fields, variants};
+use engine_runtime::link::peers::PeerMessage;
 use raft::eraftpb::MessageType;
+use wire::protocol::Uuid;
 
 use super::bootstrap::{BootstrapRecord, Hello};
 use super::voter::RaftMessage;
@@ -12,11 +17,6 @@ use crate::controller::brokers::Registration;
 use crate::controller::operations::load::LoadReport;
 use crate::controller::sessions::Heartbeat;
 use crate::controller::{ControllerReply, ControllerRequest};
-use crate::io::Instant;
-use crate::link::connection::TrafficClass;
-use crate::link::field::{fields, variants};
-use crate::link::peers::PeerMessage;
-use crate::protocol::Uuid;
 
 /// A quorum message. Except for `Hello` and `Welcome`, messages from another cluster are ignored.
 #[derive(Debug, Clone, PartialEq)]

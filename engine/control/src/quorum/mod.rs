@@ -24,12 +24,11 @@ pub mod unsafe_recovery;
 mod voter;
 
 use bytes::{Bytes, BytesMut};
+use engine_metadata::metadata::features::CORELOG_VERSION;
+use engine_metadata::metadata::records::RecordError;
+use engine_metadata::metadata::{MetadataImage, MetadataRecord, Settings};
+use engine_runtime::version::{NodeTooOld, Version};
 use thiserror::Error;
-
-use crate::metadata::features::CORELOG_VERSION;
-use crate::metadata::records::RecordError;
-use crate::metadata::{MetadataImage, MetadataRecord, Settings};
-use crate::version::{NodeTooOld, Version};
 
 pub use storage::raft_log::committed_records;
 

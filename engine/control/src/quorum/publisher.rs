@@ -11,6 +11,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::brokers::Voter;
+use engine_runtime::io::{Instant, Io};
+use engine_runtime::link::connection::TrafficClass;
+use engine_runtime::link::frame::Sender;
+use engine_runtime::link::peers::PeerMessage;
+use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use super::active::{QuorumController, Requester};
 use super::driver::DriverInbox;
@@ -21,13 +28,6 @@ use super::storage::raft_log::RaftLog;
 use crate::controller::operations::steps::Step;
 use crate::controller::voters::{AUTO_REPLACE_DISK, NodeState, QuorumState};
 use crate::controller::{ControllerReply, ControllerRequest};
-use crate::io::{Instant, Io};
-use crate::link::connection::TrafficClass;
-use crate::link::frame::Sender;
-use crate::link::peers::PeerMessage;
-use crate::metadata::MetadataImage;
-use crate::metadata::brokers::Voter;
-use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 /// How long the controller keeps its state for a peer node after the last heartbeat from it. It keeps state for at most
 /// `MAX_PEERS` peers.

@@ -7,15 +7,16 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_metadata::metadata::brokers::Broker;
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_runtime::io::{Class, Io};
+use wire::protocol::{ErrorCode, Uuid};
+
 use super::member::{Member, MemberConfig};
 use super::storage::metadata_log::MetadataLog;
 use super::*;
 use crate::controller::sessions::SessionTiming;
 use crate::controller::{ControllerReply, ControllerRequest, MetadataLimits, NewTopic, ProducerIds, TopicName};
-use crate::io::sim::{CrashKind, Faults, NodeId, World};
-use crate::io::{Class, Io};
-use crate::metadata::brokers::Broker;
-use crate::protocol::{ErrorCode, Uuid};
 
 const DIRECTORY: &str = "/@metadata";
 
@@ -312,6 +313,6 @@ fn a_log_without_raft_records_is_refused_and_kept() {
 
 #[test]
 fn encodings_match_the_golden_files() {
-    crate::link::samples::check_golden::<message::Message>("quorum-messages");
-    crate::link::samples::check_golden::<storage::raft_log::RaftLogRecord>("raft-log-records");
+    engine_runtime::link::samples::check_golden::<message::Message>("quorum-messages");
+    engine_runtime::link::samples::check_golden::<storage::raft_log::RaftLogRecord>("raft-log-records");
 }

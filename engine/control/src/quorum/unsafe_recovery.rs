@@ -4,15 +4,16 @@
 use std::io;
 use std::path::Path;
 
+use engine_metadata::metadata::brokers::{Broker, BrokerStatus, FenceReason, Voter};
+use engine_metadata::metadata::configs::topic_configs::is_tiered;
+use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState, UNSAFE_RECOVERY_EPOCH_BUMP};
+use engine_metadata::metadata::remote::RemotePointer;
+use engine_metadata::metadata::{MetadataImage, MetadataRecord, random_id};
+use engine_runtime::io::{Io, LocalFuture};
+use wire::protocol::Uuid;
+
 use super::bootstrap::{BootstrapRecord, Identity};
 use super::storage::raft_log::{RaftLog, RaftLogRecord};
-use crate::io::{Io, LocalFuture};
-use crate::metadata::brokers::{Broker, BrokerStatus, FenceReason, Voter};
-use crate::metadata::configs::topic_configs::is_tiered;
-use crate::metadata::partitions::{NO_LEADER, PartitionState, UNSAFE_RECOVERY_EPOCH_BUMP};
-use crate::metadata::remote::RemotePointer;
-use crate::metadata::{MetadataImage, MetadataRecord, random_id};
-use crate::protocol::Uuid;
 
 /// How many producer ids the `force-standalone` disaster recovery command skips. The recovery may lose the latest
 /// metadata entries, and ids allocated in them must not be reused.

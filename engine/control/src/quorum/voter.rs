@@ -18,17 +18,17 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine_metadata::metadata::MetadataImage;
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Class, Instant, Io};
+use engine_runtime::link::field::{Decoder, Encoder, Field};
 use futures_lite::future::or;
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, Message, MessageType};
 use raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole, Storage};
+use wire::protocol::Uuid;
 
 use super::active::QuorumController;
 use super::storage::raft_log::{RaftEntry, RaftLog, RaftLogRecord, raft_id};
-use crate::io::local::Notify;
-use crate::io::{Class, Instant, Io};
-use crate::link::field::{Decoder, Encoder, Field};
-use crate::metadata::MetadataImage;
-use crate::protocol::Uuid;
 
 const TICK: Duration = Duration::from_millis(50);
 const HEARTBEAT_TICKS: usize = 2;
@@ -96,7 +96,7 @@ impl Field for RaftMessage {
     }
 
     #[cfg(feature = "sim")]
-    fn samples(seed: u8, version: crate::version::Version) -> Vec<RaftMessage> {
+    fn samples(seed: u8, version: engine_runtime::version::Version) -> Vec<RaftMessage> {
         let sample = |msg_type| Message {
             msg_type,
             reject: true,

@@ -3,11 +3,12 @@
 //! Every request to a coordinator passes `Request::check_ids`. A request that only lists or describes ids needs no
 //! check, because a longer id cannot exist.
 
+use engine_runtime::limits::{MAX_ID_BYTES, MAX_MEMBER_PROTOCOLS};
+use wire::protocol::{ErrorCode, Str};
+
 use super::Request;
 use super::group::GroupRequest;
 use super::group::share::requests::ShareGroupRequest;
-use crate::limits::{MAX_ID_BYTES, MAX_MEMBER_PROTOCOLS};
-use crate::protocol::{ErrorCode, Str};
 
 /// Returns true if a planted bug has removed the limits on the length of ids.
 pub(super) fn are_unlimited() -> bool {

@@ -29,12 +29,10 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-
-pub use crate::ids::{CoordinatorKind, SHARE_TOPIC, TRANSACTION_TOPIC};
-use crate::limits::{INCREMENTAL_STEP_BYTES, MAX_STEP_BYTES};
-use crate::link::field::fields;
-use crate::protocol::{DecodeError, ErrorCode, Uuid};
-use crate::stats::limits::Limit;
+pub use engine_runtime::ids::{CoordinatorKind, SHARE_TOPIC, TRANSACTION_TOPIC};
+use engine_runtime::limits::{INCREMENTAL_STEP_BYTES, MAX_STEP_BYTES};
+use engine_runtime::link::field::fields;
+use engine_runtime::stats::limits::Limit;
 use group::baselines::NewBaselines;
 use group::config::GroupConfig;
 use group::consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex};
@@ -42,6 +40,7 @@ use group::{GroupCoordinator, GroupReply, GroupRequest};
 use share_state::{ShareAction, ShareConfig, ShareCoordinator, ShareReply, ShareRequest};
 pub use topics::{TopicInfo, Topics};
 use transaction::{TransactionConfig, TransactionCoordinator, TransactionReply, TransactionRequest};
+use wire::protocol::{DecodeError, ErrorCode, Uuid};
 
 /// Maximum length in bytes of the prefix of a generated member id, which then has 512 bytes. The prefix is the client
 /// id or group instance id.

@@ -8,13 +8,14 @@ mod map;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use engine_runtime::memory::heap::{entry_bytes, map_bytes, node_bytes, shared_bytes, tree_bytes};
+use map::{ByTopic, Name, OffsetMap};
+use wire::protocol::data::{LegacyOffsetCommitKey, OffsetCommitKey, OffsetCommitValue};
+use wire::protocol::value::{decode_key, encode_key, encode_value};
+use wire::protocol::{DecodeError, Decoder, Message, RecordData, Uuid};
+
 use super::snapshots::{SnapshotChunk, SnapshotProgress};
 use super::{Producer, Record, Step};
-use crate::memory::heap::{entry_bytes, map_bytes, node_bytes, shared_bytes, tree_bytes};
-use crate::protocol::data::{LegacyOffsetCommitKey, OffsetCommitKey, OffsetCommitValue};
-use crate::protocol::value::{decode_key, encode_key, encode_value};
-use crate::protocol::{DecodeError, Decoder, Message, RecordData, Uuid};
-use map::{ByTopic, Name, OffsetMap};
 
 /// The `OffsetCommitValue` version to write. Burrow and other readers of the log do not know version 4, which has the
 /// topic id. The id therefore follows the value, where these readers ignore it.

@@ -14,11 +14,10 @@
 
 use std::collections::BTreeSet;
 
+use engine_runtime::limits::{MAX_PATTERN_VISITS, PATTERN_BYTES};
 use regex_automata::hybrid::dfa::{Cache, DFA};
 use regex_automata::nfa::thompson::{self, WhichCaptures};
 use regex_automata::{Anchored, Input};
-
-use crate::limits::{MAX_PATTERN_VISITS, PATTERN_BYTES};
 
 /// The size of a pattern's cache of DFA states, in bytes. A large automaton gets the space for a few states instead.
 const CACHE_BYTES: usize = 512 << 10;

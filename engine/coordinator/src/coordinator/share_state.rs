@@ -20,16 +20,17 @@ mod states;
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use super::{Context, Record, Reply, Step, Ticket};
-use crate::limits::{MAX_SHARE_STATE_BYTES, SHARE_STATE_BATCHES};
-use crate::link::field::{fields, sent_as, variants};
-use crate::protocol::data::{ShareSnapshotKey, ShareUpdateKey};
-use crate::protocol::messages::{read_share_group_state, write_share_group_state};
-use crate::protocol::value::{decode_key, decode_value, record_type};
-use crate::protocol::{DecodeError, ErrorCode, RecordData, Uuid};
+use engine_runtime::limits::{MAX_SHARE_STATE_BYTES, SHARE_STATE_BATCHES};
+use engine_runtime::link::field::{fields, sent_as, variants};
 use pruning::LogPruner;
 use state::{Batch, ShareState, combine, snapshot_record, tombstone, update_record};
 use states::ShareStateMap;
+use wire::protocol::data::{ShareSnapshotKey, ShareUpdateKey};
+use wire::protocol::messages::{read_share_group_state, write_share_group_state};
+use wire::protocol::value::{decode_key, decode_value, record_type};
+use wire::protocol::{DecodeError, ErrorCode, RecordData, Uuid};
+
+use super::{Context, Record, Reply, Step, Ticket};
 
 /// The epoch or offset value that means "unknown" or "unchanged".
 pub const UNKNOWN: i32 = -1;

@@ -12,8 +12,9 @@
 //!   harmless.
 //! - A snapshot starts only after the log has grown by at least twice the snapshot's size.
 
+use engine_runtime::limits::{SNAPSHOT_STEP_BYTES, SNAPSHOT_STEP_ITEMS};
+
 use super::{Record, Step};
-use crate::limits::{SNAPSHOT_STEP_BYTES, SNAPSHOT_STEP_ITEMS};
 
 /// Pause between two chunks of a coordinator snapshot, in milliseconds. Snapshots are written in chunks so that the
 /// coordinator can handle requests in between.

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
+use wire::protocol::Uuid;
+
 use super::group::interval::AssignmentIntervals;
 use super::{TopicInfo, Topics};
-use crate::protocol::Uuid;
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TestTopics {

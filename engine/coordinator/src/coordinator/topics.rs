@@ -1,7 +1,8 @@
 //! The coordinators' view of the cluster metadata.
 
+use wire::protocol::Uuid;
+
 use super::group::interval::AssignmentIntervals;
-use crate::protocol::Uuid;
 
 /// The metadata that coordinators need about a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -25,16 +25,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::io::Instant;
-use crate::memory::{Class, MemoryBudget, Reservation};
-use crate::protocol::ErrorCode;
-use crate::stats::CoreStats;
-use crate::stats::limits::Limit;
+use engine_runtime::io::Instant;
+use engine_runtime::memory::{Class, MemoryBudget, Reservation};
+use engine_runtime::stats::CoreStats;
+use engine_runtime::stats::limits::Limit;
 pub use partitions::{
     FetchEntry, FetchParams, FetchPartitions, FetchResultSummary, Observation, PartitionKey, PartitionOffsets,
     ReadMode, Requested, TopicKey,
 };
 use watch::Slot;
+use wire::protocol::ErrorCode;
 
 /// The session id that means "no session". It tells the client to keep sending full requests.
 pub const NO_SESSION: i32 = 0;

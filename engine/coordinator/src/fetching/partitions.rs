@@ -3,10 +3,11 @@
 
 use std::sync::Arc;
 
+use engine_runtime::limits::FETCH_SESSION_PARTITION_BYTES;
+use wire::protocol::{ErrorCode, Uuid};
+
 use super::subscription::{Entry, Subscription};
 use super::watch::{Slot, Watch};
-use crate::limits::FETCH_SESSION_PARTITION_BYTES;
-use crate::protocol::{ErrorCode, Uuid};
 
 /// A bound above the length of every valid topic name, in bytes.
 const MAX_INDEXED_NAME_BYTES: usize = 255;

@@ -4,10 +4,11 @@
 //! The part after the colon gives the fetch results; `PARTITION=!` is an error. Unlisted partitions have high watermark
 //! 10 and no records.
 
-use super::*;
-use crate::limits::{FETCH_SESSION_PARTITION_BYTES, MIN_MEMORY_PER_CORE};
-use crate::protocol::Uuid;
+use engine_runtime::limits::{FETCH_SESSION_PARTITION_BYTES, MIN_MEMORY_PER_CORE};
 use watch::{VisibleEnd, WatchList};
+use wire::protocol::Uuid;
+
+use super::*;
 
 fn request(session_id: i32, epoch: i32, requested: Vec<(PartitionKey, FetchParams)>) -> FetchSessionRequest {
     FetchSessionRequest { session_id, epoch, by_id: true, mode: ReadMode::default(), requested, forgotten: Vec::new() }

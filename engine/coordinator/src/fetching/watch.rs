@@ -268,8 +268,9 @@ impl Drop for Watch {
 mod tests {
     use std::pin::pin;
 
+    use engine_runtime::io::local::poll_now;
+
     use super::*;
-    use crate::io::local::poll_now;
 
     fn slots(marks: &Marks) -> Vec<Slot> {
         lock(&marks.0).slots.clone()

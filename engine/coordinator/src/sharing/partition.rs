@@ -26,11 +26,12 @@ mod dead_letters;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use engine_runtime::limits::MAX_SHARE_RANGES;
+use engine_runtime::memory::heap::{map_bytes, node_bytes};
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::{read_share_group_state, write_share_group_state};
+
 pub use self::dead_letters::{DeadLetterCause, DeadLetters};
-use crate::limits::MAX_SHARE_RANGES;
-use crate::memory::heap::{map_bytes, node_bytes};
-use crate::protocol::ErrorCode;
-use crate::protocol::messages::{read_share_group_state, write_share_group_state};
 
 /// The delivery state of a record. The discriminants are the persisted codes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,14 +13,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use engine_runtime::limits::SHARE_SESSION_PARTITION_BYTES;
+use engine_runtime::memory::heap::{entry_bytes, node_bytes};
+use engine_runtime::memory::{Class, MemoryBudget, Reservation};
+use engine_runtime::stats::CoreStats;
+use engine_runtime::stats::limits::Limit;
+use wire::protocol::{ErrorCode, Uuid};
+
 use crate::fetching::subscription::Subscription;
 use crate::fetching::watch::Watch;
-use crate::limits::SHARE_SESSION_PARTITION_BYTES;
-use crate::memory::heap::{entry_bytes, node_bytes};
-use crate::memory::{Class, MemoryBudget, Reservation};
-use crate::protocol::{ErrorCode, Uuid};
-use crate::stats::CoreStats;
-use crate::stats::limits::Limit;
 
 /// The epoch of a request that opens a share session.
 pub(crate) const INITIAL_EPOCH: i32 = 0;
@@ -354,8 +355,9 @@ fn next_epoch(epoch: i32) -> i32 {
 
 #[cfg(test)]
 mod tests {
+    use engine_runtime::limits::MIN_MEMORY_PER_CORE;
+
     use super::*;
-    use crate::limits::MIN_MEMORY_PER_CORE;
 
     fn key() -> SessionKey {
         SessionKey { group: "g".to_owned(), member: "m".to_owned() }

@@ -7,9 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use engine_runtime::link::field::{fields, sent_as, variants};
+
 use super::Map;
 use super::quotas::address;
-use crate::link::field::{fields, sent_as, variants};
 
 /// The literal pattern name that matches every resource of a type.
 pub(crate) const WILDCARD: &str = "*";

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
-use crate::link::field::{fields, variants};
-use crate::protocol::Uuid;
+use engine_runtime::link::field::{fields, variants};
+use wire::protocol::Uuid;
 
 /// The name of the listener for traffic between nodes.
 pub const CLUSTER_LISTENER: &str = "CLUSTER";

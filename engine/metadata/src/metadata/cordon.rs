@@ -5,8 +5,9 @@
 
 use std::path::{Path, PathBuf};
 
+use engine_runtime::link::field::fields;
+
 use super::{MetadataImage, Settings};
-use crate::link::field::fields;
 
 /// The broker config that lists the cordoned directories, or is `*`.
 pub const CORDONED_LOG_DIRS: &str = "cordoned.log.dirs";

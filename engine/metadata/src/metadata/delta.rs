@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::protocol::Uuid;
+use wire::protocol::Uuid;
 
 /// The parts of the cluster metadata that changed between two versions (images).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

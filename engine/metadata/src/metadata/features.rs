@@ -4,9 +4,10 @@
 //! advertised features. A feature has its implicit level until a metadata record sets another. An implicit level never
 //! changes between releases, because nodes of different releases must agree on it.
 
+use engine_runtime::version::Version;
+
 use super::brokers::{Endpoint, NodeInfo};
 use super::image::MetadataImage;
-use crate::version::Version;
 
 /// The feature whose level is the cluster's finalized [`Version`]. It is not in [`FEATURES`], which lists only Kafka's
 /// features.

@@ -10,7 +10,9 @@ use std::ops::Deref;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine_runtime::ids::PartitionId;
 use thiserror::Error;
+use wire::protocol::Uuid;
 
 use super::acls::{AclBinding, Acls};
 use super::brokers::{Broker, NodeInfo, Voter};
@@ -28,8 +30,6 @@ use super::scram::{Credentials, ScramCredential, ScramMechanism, Secret};
 use super::slots::ShardCounts;
 use super::tokens::{DelegationToken, Tokens};
 use super::{Map, replace};
-use crate::ids::PartitionId;
-use crate::protocol::Uuid;
 
 /// The maximum number of recently deleted topic ids kept in the metadata. After a crash, a broker uses them to
 /// recognize directories that it had not finished removing. The limit must therefore exceed the number of topics
@@ -882,9 +882,10 @@ fn set(values: &mut BTreeMap<String, String>, name: &str, value: Option<&str>) {
 
 #[cfg(test)]
 mod tests {
+    use engine_runtime::link::field::Field;
+    use engine_runtime::version::Version;
+
     use super::*;
-    use crate::link::field::Field;
-    use crate::version::Version;
 
     /// A new kind of record takes part without a change. The first field of every sample has the value 3.
     #[test]

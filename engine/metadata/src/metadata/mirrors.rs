@@ -4,16 +4,16 @@
 //! Invariants: the metadata has neither the address of a source nor a secret (M1). A partition that has a [`Seal`]
 //! never copies another batch, unless its topic is attached again.
 
+use engine_runtime::ids::PartitionId;
+use engine_runtime::link::field::{fields, variants};
 use serde::{Deserialize, Serialize};
+use wire::protocol::Uuid;
 
 use super::acls::AclBinding;
 use super::configs::topic_configs;
 use super::image::{ApplyError, MetadataImage, Topic};
 use super::partitions::NO_EPOCH;
 use super::{Map, MetadataRecord};
-use crate::ids::PartitionId;
-use crate::link::field::{fields, variants};
-use crate::protocol::Uuid;
 
 /// The maximum length of a mirror's name, in bytes.
 pub const MAX_NAME_BYTES: usize = 64;

@@ -27,11 +27,11 @@ pub mod tokens;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::protocol::Uuid;
 pub use configs::broker_configs::{BrokerValues, Settings};
 pub use delta::MetadataDelta;
 pub use image::MetadataImage;
 pub use records::MetadataRecord;
+use wire::protocol::Uuid;
 
 /// The topics that store coordinator state. Only the broker writes to them.
 const INTERNAL_TOPICS: [&str; 3] = ["__consumer_offsets", "__transaction_state", "__share_group_state"];

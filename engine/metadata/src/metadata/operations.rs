@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use engine_runtime::link::field::{fields, variants};
 use serde::{Deserialize, Serialize};
+use wire::protocol::Uuid;
 
 use super::Map;
 use super::image::MetadataImage;
 use super::partitions::PartitionState;
-use crate::link::field::{fields, variants};
-use crate::protocol::Uuid;
 
 /// The number of finished operations that the metadata keeps.
 pub const MAX_FINISHED: usize = 16;

@@ -4,9 +4,10 @@
 //! electable replica has all committed records on stable storage. The formal replication model checks this as property
 //! S4.
 
+use engine_runtime::link::field::fields;
+use wire::protocol::Uuid;
+
 use super::min_isr::default_min_isr;
-use crate::link::field::fields;
-use crate::protocol::Uuid;
 
 /// The leader id of a partition that has no leader.
 pub const NO_LEADER: i32 = -1;

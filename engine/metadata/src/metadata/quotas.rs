@@ -7,9 +7,10 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use engine_runtime::link::field::variants;
+use wire::protocol::{ApiError, ErrorCode};
+
 use super::{Map, replace};
-use crate::link::field::variants;
-use crate::protocol::{ApiError, ErrorCode};
 
 /// The quota key for bytes produced per second.
 pub const PRODUCER_BYTE_RATE: &str = "producer_byte_rate";

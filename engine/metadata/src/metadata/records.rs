@@ -6,7 +6,11 @@
 //! A record does not name its version. The fields of a released kind therefore never change; add a kind instead.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use engine_runtime::ids::PartitionId;
+use engine_runtime::link::field::{Decoder, Encoder, Field, variants};
+use engine_runtime::version::Version;
 use thiserror::Error;
+use wire::protocol::Uuid;
 
 use super::acls::AclBinding;
 use super::brokers::{Broker, BrokerStatus, NodeInfo, Voter};
@@ -19,10 +23,6 @@ use super::quotas::Entity;
 use super::remote::RemotePointer;
 use super::scram::{ScramCredential, ScramMechanism, Secret};
 use super::tokens::DelegationToken;
-use crate::ids::PartitionId;
-use crate::link::field::{Decoder, Encoder, Field, variants};
-use crate::protocol::Uuid;
-use crate::version::Version;
 
 /// One change to the metadata image.
 #[derive(Debug, Clone, PartialEq)]
@@ -390,8 +390,9 @@ pub fn encode_all(records: &[MetadataRecord]) -> Bytes {
 
 #[cfg(test)]
 mod tests {
+    use engine_runtime::link::golden;
+
     use super::*;
-    use crate::link::golden;
 
     fn samples() -> Vec<MetadataRecord> {
         MetadataRecord::samples(0, Version::LATEST)

@@ -3,12 +3,12 @@
 //! A pointer names the manifest that lists a partition's objects. Changing the pointer is the only commit (rule TS4 in
 //! `engine/docs/tiered-storage.md`). Invariant: the store has every record in `start..end`.
 
+use engine_runtime::ids::PartitionId;
+use engine_runtime::link::field::{fields, variants};
 use serde::{Deserialize, Serialize};
+use wire::protocol::Uuid;
 
 use super::Map;
-use crate::ids::PartitionId;
-use crate::link::field::{fields, variants};
-use crate::protocol::Uuid;
 
 /// The producer ids that a restore skips, so that no new producer is mistaken for one in the restored logs. A broker
 /// discards a block of ids that is this far behind.

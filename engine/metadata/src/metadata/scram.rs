@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use engine_runtime::link::field::{fields, sent_as};
+pub use engine_runtime::scram::ScramMechanism;
+
 use super::Map;
-use crate::link::field::{fields, sent_as};
-pub use crate::scram::ScramMechanism;
 
 /// A user's stored credential for one SCRAM mechanism.
 #[derive(Clone, PartialEq, Eq)]

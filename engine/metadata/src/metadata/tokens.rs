@@ -3,9 +3,10 @@
 //! A token's HMAC is its password and is never stored. Brokers derive it from the token id and
 //! `delegation.token.secret.key`.
 
+use engine_runtime::link::field::fields;
+
 use super::Map;
 use super::scram::{ScramCredential, ScramMechanism};
-use crate::link::field::fields;
 
 /// Estimated memory use of a token in bytes, excluding its principals.
 const TOKEN_BYTES: usize = 1_000;

@@ -17,8 +17,7 @@ use std::ptr::NonNull;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
-
-use crate::costs::{Cost, Gauge};
+use wire::costs::{Cost, Gauge};
 
 mod allocator;
 pub mod arena;

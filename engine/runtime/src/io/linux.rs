@@ -32,13 +32,14 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::driver::op::{self, Op};
-use super::driver::{Driver, Operation};
-use super::{Class, DirEntry, DiskSpace, Instant, OpenMode, system};
 use executor::{Executor, TaskHandle};
 use remote_waker::RemoteWaker;
 use task::CountedTask;
 use timers::Timers;
+
+use super::driver::op::{self, Op};
+use super::driver::{Driver, Operation};
+use super::{Class, DirEntry, DiskSpace, Instant, OpenMode, system};
 
 pub use super::system::{
     Hangups, canonical_host_name, disk_space, inherited_cpus, max_address_space, permitted_cpus,
@@ -61,7 +62,7 @@ pub fn now() -> Instant {
 /// Reads the same wall clock as [`super::Io::wall_clock_ms`], for threads that have no `Io` handle.
 #[allow(clippy::disallowed_methods, reason = "this is where Io reads the clock")]
 pub fn wall_clock_ms() -> i64 {
-    crate::costs::Cost::ClockReads.add(1);
+    wire::costs::Cost::ClockReads.add(1);
     match std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH) {
         Ok(since) => since.as_millis() as i64,
         Err(before) => -(before.duration().as_millis() as i64),

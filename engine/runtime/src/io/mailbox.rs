@@ -17,9 +17,9 @@ use std::task::Waker;
 
 use atomic_waker::AtomicWaker;
 use crossbeam_queue::SegQueue;
+use wire::costs::Cost;
 
 use super::{Backend, Io};
-use crate::costs::Cost;
 
 /// A core's queue of incoming messages, with the message type erased. It lets the simulator decide when a sent
 /// message becomes visible to the receiver.

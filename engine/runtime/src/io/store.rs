@@ -6,9 +6,9 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use wire::protocol::{ApiError, ErrorCode};
 
 use super::{Io, LocalFuture};
-use crate::protocol::{ApiError, ErrorCode};
 
 /// The maximum number of names in one response to [`StoreRequest::List`].
 pub const MAX_LISTED_NAMES: usize = 1_000;

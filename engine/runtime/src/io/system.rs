@@ -18,7 +18,7 @@ fn check(result: i32) -> io::Result<i32> {
 
 /// The monotonic clock in nanoseconds.
 pub(super) fn monotonic_ns() -> u64 {
-    crate::costs::Cost::ClockReads.add(1);
+    wire::costs::Cost::ClockReads.add(1);
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: `time` is valid for the call, and this clock exists on every Linux.
     let result = unsafe { libc::clock_gettime(libc::CLOCK_MONOTONIC, &raw mut time) };

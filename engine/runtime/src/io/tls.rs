@@ -17,11 +17,11 @@ use std::io::{self, BufRead, IoSlice, Write};
 
 use bytes::{Buf, Bytes, BytesMut};
 use rustls::Connection;
+use wire::costs::Cost;
 
 use super::local::Notify;
 use super::unsent::Unsent;
 use super::{CpuBudget, Socket, advance};
-use crate::costs::Cost;
 
 /// Maximum plaintext size of a TLS record, in bytes (RFC 8446, section 5.1).
 const RECORD_BYTES: usize = 16 << 10;

@@ -14,17 +14,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use wire::protocol::messages::read_share_group_state::StateBatch as ReadBatch;
+use wire::protocol::messages::write_share_group_state::StateBatch as WrittenBatch;
+use wire::protocol::{ApiError, ErrorCode, Uuid};
+use wire::record::batches;
+use wire::record::control::EndTransactionMarker;
+use wire::record::crc::concatenated;
 
 #[cfg(feature = "sim")]
 use super::samples::combine;
 use crate::io::Instant;
 use crate::limits::COPIED_SLICE_BYTES;
-use crate::protocol::messages::read_share_group_state::StateBatch as ReadBatch;
-use crate::protocol::messages::write_share_group_state::StateBatch as WrittenBatch;
-use crate::protocol::{ApiError, ErrorCode, Uuid};
-use crate::record::batches;
-use crate::record::control::EndTransactionMarker;
-use crate::record::crc::concatenated;
 use crate::version::Version;
 
 /// A value that can be encoded in an inter-node message or a metadata record.

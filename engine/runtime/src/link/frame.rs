@@ -18,10 +18,10 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 use thiserror::Error;
+use wire::protocol::Uuid;
+use wire::record::crc;
 
 use super::field::{Decoder, Encoder, Field, fields};
-use crate::protocol::Uuid;
-use crate::record::crc;
 use crate::version::{FORMAT, Version, VersionOffer};
 
 /// Size of a frame header in bytes.

@@ -35,8 +35,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Waker};
 
 use bytes::Bytes;
+use wire::costs::Gauge;
 
-use crate::costs::Gauge;
 use crate::limits::{MIN_MEMORY_PER_NODE, PROCESS_OVERHEAD_BYTES};
 
 /// Oversized uses run together while they fit into the node's memory divided by this number.

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use bytes::Bytes;
+use engine_client::error::check;
+use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, ForgottenTopic};
+use wire::protocol::{ErrorCode, Uuid};
 
-use crate::client::error::check;
 use crate::mirror::source::{Frame, SourceConnection};
-use crate::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, ForgottenTopic};
-use crate::protocol::{ErrorCode, Uuid};
 
 /// The last version of Fetch that names topics.
 const MAX_NAMED_VERSION: i16 = 12;

@@ -1,7 +1,8 @@
+use wire::record::batch::{set_base_offset, set_leader_epoch};
+use wire::record::control::{EndTransactionMarker, end_transaction_marker};
+use wire::record::{BatchBuilder, crc};
+
 use super::*;
-use crate::record::batch::{set_base_offset, set_leader_epoch};
-use crate::record::control::{EndTransactionMarker, end_transaction_marker};
-use crate::record::{BatchBuilder, crc};
 
 const SOURCE_EPOCH: i32 = 5;
 const LOCAL_EPOCH: i32 = 100;

@@ -3,18 +3,20 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, Result, ensure};
+use engine_client::error::check;
+use engine_control::controller::mirrors::{MirrorChange, Term};
+use engine_metadata::metadata::acls::{
+    AclBinding, AclRule, Operation, PatternType, Permission, ResourcePattern, ResourceType,
+};
+use engine_runtime::io::YieldBudget;
+use wire::protocol::messages::describe_acls::DescribeAclsRequest;
 
 use super::brokers::SourceBrokers;
 use super::{Runner, refused};
-use crate::client::error::check;
-use crate::controller::mirrors::{MirrorChange, Term};
-use crate::io::YieldBudget;
-use crate::metadata::acls::{AclBinding, AclRule, Operation, PatternType, Permission, ResourcePattern, ResourceType};
 use crate::mirror::Mirroring;
 use crate::mirror::admin::{ask_source, submit_one};
 use crate::mirror::api::MirrorRequest;
 use crate::mirror::memory::Charge;
-use crate::protocol::messages::describe_acls::DescribeAclsRequest;
 
 /// The code with which a filter matches every value.
 const ANY: i8 = 1;

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Error, Result};
+use engine_client::error::check;
+use engine_metadata::metadata::MetadataImage;
+use engine_storage::log::PartitionId;
+use wire::protocol::Uuid;
 
-use crate::client::error::check;
-use crate::log::PartitionId;
-use crate::metadata::MetadataImage;
 use crate::mirror::source::{Address, Answers, Leader, Query, Source, SourceConnection, SourceMetadata, TopicMetadata};
-use crate::protocol::Uuid;
 
 /// The most partitions in one request.
 const MAX_PARTITIONS_PER_REQUEST: usize = 2_000;

@@ -6,30 +6,30 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use engine_client::error::check;
+use engine_coordinator::coordinator::group::mirrored::MirroredOffsets;
+use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
+use engine_coordinator::coordinator::ids::check_group_id;
+use engine_coordinator::coordinator::pattern::Pattern;
+use engine_coordinator::coordinator::{CoordinatorKind, Reply, Request};
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::mirrors::Phase;
+use engine_runtime::io::{Instant, YieldBudget};
+use engine_storage::log::PartitionId;
+use engine_storage::shard::message::MirrorProgress;
 use futures_lite::future::or;
+use wire::protocol::messages::find_coordinator::FindCoordinatorRequest;
+use wire::protocol::messages::list_groups::ListGroupsRequest;
+use wire::protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup};
+use wire::protocol::{ApiKey, ErrorCode};
 
 use super::brokers::SourceBrokers;
 use super::{Runner, own_topic};
-use crate::client::error::check;
-use crate::coordinator::group::mirrored::MirroredOffsets;
-use crate::coordinator::group::{GroupReply, GroupRequest};
-use crate::coordinator::ids::check_group_id;
-use crate::coordinator::pattern::Pattern;
-use crate::coordinator::{CoordinatorKind, Reply, Request};
-use crate::io::{Instant, YieldBudget};
-use crate::log::PartitionId;
-use crate::metadata::MetadataImage;
-use crate::metadata::mirrors::Phase;
 use crate::mirror::Mirroring;
 use crate::mirror::api::MAX_LISTED;
 use crate::mirror::memory::Charge;
 use crate::mirror::source::{Address, SourceConnection};
 use crate::node::coordinators;
-use crate::protocol::messages::find_coordinator::FindCoordinatorRequest;
-use crate::protocol::messages::list_groups::ListGroupsRequest;
-use crate::protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup};
-use crate::protocol::{ApiKey, ErrorCode};
-use crate::shard::message::MirrorProgress;
 
 /// The versions of OffsetFetch that have several groups and name the topics.
 const BATCHED_VERSIONS: std::ops::RangeInclusive<i16> = 8..=9;

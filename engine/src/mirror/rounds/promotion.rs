@@ -6,20 +6,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use engine_client::metadata::{EARLIEST, LATEST};
+use engine_control::controller::mirrors::{MirrorChange, Term};
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::mirrors::Phase;
+use engine_runtime::io::Instant;
+use engine_storage::log::PartitionId;
+use wire::protocol::Uuid;
 
 use super::acls::SourceAcls;
 use super::brokers::{Found, Lookup, SourceBrokers};
 use super::{Runner, own_topic, refused, topics};
-use crate::client::metadata::{EARLIEST, LATEST};
-use crate::controller::mirrors::{MirrorChange, Term};
-use crate::io::Instant;
-use crate::log::PartitionId;
-use crate::metadata::MetadataImage;
-use crate::metadata::mirrors::Phase;
 use crate::mirror::admin::submit_one;
 use crate::mirror::progress;
 use crate::mirror::source::{SourceMetadata, describe};
-use crate::protocol::Uuid;
 
 /// How long the source must stay unchanged. Its brokers learn of a fence at different times.
 const QUIET_TIME: Duration = Duration::from_secs(10);

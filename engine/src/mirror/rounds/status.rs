@@ -5,19 +5,20 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::configs::effective::TopicConfigResolver;
+use engine_metadata::metadata::configs::topic_configs::is_read_only;
+use engine_metadata::metadata::mirrors::{MirroredTopic, Phase};
+use engine_runtime::io::{Instant, YieldBudget};
+use engine_runtime::memory::Loan;
+use engine_storage::log::PartitionId;
+use engine_storage::shard::message::MirrorProgress;
+
 use super::Runner;
 use super::offsets::Waiting;
-use crate::io::{Instant, YieldBudget};
-use crate::log::PartitionId;
-use crate::memory::Loan;
-use crate::metadata::MetadataImage;
-use crate::metadata::configs::effective::TopicConfigResolver;
-use crate::metadata::configs::topic_configs::is_read_only;
-use crate::metadata::mirrors::{MirroredTopic, Phase};
 use crate::mirror::Snapshot;
 use crate::mirror::api::{MAX_LISTED, MirrorStatus, PartitionStatus, State, TopicStatus};
 use crate::mirror::progress::partitions_of;
-use crate::shard::message::MirrorProgress;
 
 /// The age up to which a response of the source counts as recent. It covers three rounds.
 const RECENT: Duration = Duration::from_secs(16);

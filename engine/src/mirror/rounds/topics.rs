@@ -4,23 +4,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use anyhow::{Context, Result};
+use engine_client::error::{check, check_with_message};
+use engine_control::controller::mirrors::{MirrorChange, SourceTopic, Term};
+use engine_control::controller::topics::MAX_PARTITIONS_PER_REQUEST;
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::configs::effective;
+use engine_metadata::metadata::configs::topic_configs::{self, READ_ONLY};
+use engine_metadata::metadata::mirrors::{Mirror, Phase, is_copied_config};
+use engine_runtime::io::YieldBudget;
+use wire::protocol::messages::describe_configs::{
+    DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResult,
+};
 
 use super::brokers::SourceBrokers;
 use super::{Runner, own_topic, refused};
-use crate::client::error::{check, check_with_message};
-use crate::controller::mirrors::{MirrorChange, SourceTopic, Term};
-use crate::controller::topics::MAX_PARTITIONS_PER_REQUEST;
-use crate::io::YieldBudget;
-use crate::metadata::MetadataImage;
-use crate::metadata::configs::effective;
-use crate::metadata::configs::topic_configs::{self, READ_ONLY};
-use crate::metadata::mirrors::{Mirror, Phase, is_copied_config};
 use crate::mirror::Mirroring;
 use crate::mirror::admin::submit;
 use crate::mirror::source::{SourceMetadata, TopicMetadata, describe};
-use crate::protocol::messages::describe_configs::{
-    DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResult,
-};
 
 /// The most topics in one request to the source or to the controller.
 const MAX_TOPICS_PER_REQUEST: usize = 100;

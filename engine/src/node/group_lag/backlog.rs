@@ -4,17 +4,17 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine_coordinator::coordinator::group::baselines::Baseline;
+use engine_coordinator::coordinator::group::positions::{GroupPositions, Position};
+use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
+use engine_coordinator::coordinator::share_state::SharePartitionKey;
+use engine_coordinator::coordinator::{self, CoordinatorKind};
+use engine_storage::shard::message::{LagOrigin, PartitionId, PartitionLag};
 use serde::{Deserialize, Serialize};
+use wire::protocol::ErrorCode;
 
-use crate::coordinator::group::baselines::Baseline;
-use crate::coordinator::group::positions::{GroupPositions, Position};
-use crate::coordinator::group::{GroupReply, GroupRequest};
-use crate::coordinator::share_state::SharePartitionKey;
-use crate::coordinator::{self, CoordinatorKind};
 use crate::node::coordinators::{self, Stopping};
 use crate::node::{Core, share_groups};
-use crate::protocol::ErrorCode;
-use crate::shard::message::{LagOrigin, PartitionId, PartitionLag};
 
 /// The most partitions in the groups of one CorelogLag response.
 const MAX_REPORTED_PARTITIONS: usize = 5_000;

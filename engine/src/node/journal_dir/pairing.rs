@@ -13,11 +13,11 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
+use engine_runtime::io::buffer::{BLOCK, Buffer};
+use engine_runtime::io::{File, Io, OpenMode};
+use engine_storage::log::journal::lock;
 
 use super::is_absent;
-use crate::io::buffer::{BLOCK, Buffer};
-use crate::io::{File, Io, OpenMode};
-use crate::log::journal::lock;
 
 const MAGIC: u32 = u32::from_le_bytes(*b"CLP1");
 
@@ -96,8 +96,8 @@ mod tests {
     #[test]
     fn the_block_matches_the_golden_file() {
         let pairing = Pairing { id: 1, token: 2, next_token: 3, dir: "/journal".into() };
-        crate::link::golden::Samples::default()
+        engine_runtime::link::golden::Samples::default()
             .bytes("a block", &pairing.encode())
-            .check("journal-pairing", crate::version::Version::V1);
+            .check("journal-pairing", engine_runtime::version::Version::V1);
     }
 }

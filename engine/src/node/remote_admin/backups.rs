@@ -8,25 +8,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use super::{RemoteAdmin, invalid, schemas, stopping};
-use crate::coordinator::group::{GroupReply, GroupRequest};
-use crate::coordinator::{self, CoordinatorKind};
-use crate::io::YieldBudget;
-use crate::io::store::{StoreError, StoreErrorKind};
-use crate::log::PartitionId;
-use crate::node::Core;
-use crate::node::schema_log::AppendCondition;
-use crate::protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchResponsePartitions};
-use crate::protocol::{ApiError, ErrorCode};
-use crate::remote::backup::{
+use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
+use engine_coordinator::coordinator::{self, CoordinatorKind};
+use engine_runtime::io::YieldBudget;
+use engine_runtime::io::store::{StoreError, StoreErrorKind};
+use engine_runtime::stats::RemoteTask;
+use engine_storage::log::PartitionId;
+use engine_storage::remote::backup::{
     self, BrokerDefaults, Contents, Dated, Position, Progress, Rejected, SavedMetadata, SavedOffset, SavedOffsets,
 };
-use crate::remote::client::MAX_PARSED_BYTES;
-use crate::remote::manifest::{Checksum, seal};
-use crate::remote::validation::{check_json_size, unwritable};
-use crate::shard::message::{Reply, Request};
-use crate::stats::RemoteTask;
+use engine_storage::remote::client::MAX_PARSED_BYTES;
+use engine_storage::remote::manifest::{Checksum, seal};
+use engine_storage::remote::validation::{check_json_size, unwritable};
+use engine_storage::shard::message::{Reply, Request};
+use wire::protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchResponsePartitions};
+use wire::protocol::{ApiError, ErrorCode};
+
+use super::{RemoteAdmin, invalid, schemas, stopping};
+use crate::node::Core;
+use crate::node::schema_log::AppendCondition;
 
 /// The longest wait after a failed backup.
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);

@@ -14,36 +14,36 @@ mod tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use engine_control::controller::remote::{RemoteChange, RemoteRestore, check_pointer};
+use engine_control::controller::topics::MAX_PARTITIONS_PER_REQUEST;
+use engine_control::controller::{ControllerRequest, NewTopic};
+use engine_metadata::metadata::acls::{Operation, ResourceType};
+use engine_metadata::metadata::configs::broker_configs;
+use engine_metadata::metadata::configs::topic_configs::{REGISTRY_OWNER, RegistryOwner};
+use engine_metadata::metadata::image::LocalImage;
+use engine_metadata::metadata::records::encode_all;
+use engine_metadata::metadata::remote::{RESTORE_PRODUCER_ID_GAP, RemotePointer};
+use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use engine_runtime::io::{BYTES_PER_COST, YieldBudget};
+use engine_storage::log::PartitionId;
+use engine_storage::remote::adoption::Candidate;
+use engine_storage::remote::backup::{
+    self, BACKUPS, BrokerDefaults, Dated, Found, Milestone, Progress, SavedMetadata, SavedTopic,
+};
+use engine_storage::remote::catalog::Catalog;
+use engine_storage::remote::listing::Listing;
+use engine_storage::remote::manifest::{Entry, Manifest};
+use engine_storage::remote::names::{self, OWNERS, RoundId, TOPICS};
+use engine_storage::remote::retention::{RetentionPolicy, as_unit};
+use engine_storage::remote::settings::SavedSetting;
+use engine_storage::remote::validation::corrupt;
 use serde::{Deserialize, Serialize};
+use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use self::offsets::OffsetsStep;
 use self::settings::SettingsOutcome;
 use super::{Caller, RemoteAdmin, backups, invalid, json, schemas};
-use crate::controller::remote::{RemoteChange, RemoteRestore, check_pointer};
-use crate::controller::topics::MAX_PARTITIONS_PER_REQUEST;
-use crate::controller::{ControllerRequest, NewTopic};
-use crate::io::{BYTES_PER_COST, YieldBudget};
-use crate::log::PartitionId;
-use crate::metadata::acls::{Operation, ResourceType};
-use crate::metadata::configs::broker_configs;
-use crate::metadata::configs::topic_configs::{REGISTRY_OWNER, RegistryOwner};
-use crate::metadata::image::LocalImage;
-use crate::metadata::records::encode_all;
-use crate::metadata::remote::{RESTORE_PRODUCER_ID_GAP, RemotePointer};
-use crate::metadata::{MetadataImage, MetadataRecord};
 use crate::node::schema_log;
-use crate::protocol::{ApiError, ErrorCode, Uuid};
-use crate::remote::adoption::Candidate;
-use crate::remote::backup::{
-    self, BACKUPS, BrokerDefaults, Dated, Found, Milestone, Progress, SavedMetadata, SavedTopic,
-};
-use crate::remote::catalog::Catalog;
-use crate::remote::listing::Listing;
-use crate::remote::manifest::{Entry, Manifest};
-use crate::remote::names::{self, OWNERS, RoundId, TOPICS};
-use crate::remote::retention::{RetentionPolicy, as_unit};
-use crate::remote::settings::SavedSetting;
-use crate::remote::validation::corrupt;
 
 type Configs = BTreeMap<String, String>;
 

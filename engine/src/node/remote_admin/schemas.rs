@@ -4,15 +4,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use engine_metadata::metadata::configs::topic_configs::{REGISTRY_OWNER, RegistryOwner, registry_owner};
+use engine_runtime::io::{BYTES_PER_COST, YieldBudget};
+use engine_storage::remote::backup::{self, SavedSchemas};
 use serde::{Deserialize, Serialize};
+use wire::protocol::{ApiError, ErrorCode};
+use wire::record::BatchBuilder;
 
 use super::{RemoteAdmin, invalid};
-use crate::io::{BYTES_PER_COST, YieldBudget};
-use crate::metadata::configs::topic_configs::{REGISTRY_OWNER, RegistryOwner, registry_owner};
 use crate::node::schema_log::{self, AppendCondition, LogReply, MAX_BATCH_BYTES, PAGE_BYTES, ReadPosition, TOPIC};
-use crate::protocol::{ApiError, ErrorCode};
-use crate::record::BatchBuilder;
-use crate::remote::backup::{self, SavedSchemas};
 
 /// The memory of a record besides its key and its value.
 const RECORD_BYTES: usize = 160;
@@ -53,7 +53,7 @@ async fn scan(
 ) -> Result<bool, ApiError> {
     let max_bytes = admin.client.max_parsed_bytes() / MEMORY_DIVISOR;
     let yield_budget = YieldBudget::new(admin.core.io());
-    let mut memory = admin.core.memory_budget().empty_reservation(crate::memory::Class::Requests);
+    let mut memory = admin.core.memory_budget().empty_reservation(engine_runtime::memory::Class::Requests);
     let mut position = ReadPosition::START;
     let mut bytes = 0;
     while position.offset < end.offset {

@@ -4,6 +4,13 @@
 
 use std::path::Path;
 
+use engine_runtime::io::buffer::arena::Arena;
+use engine_runtime::io::sim::{Faults, World};
+use engine_runtime::link::golden::Samples;
+use engine_runtime::version::Version;
+use wire::protocol::Uuid;
+use wire::record::control::{EndTransactionMarker, end_transaction_marker, reset_marker, revoking_marker};
+
 use super::PartitionId;
 use super::journal::commit_group::{
     CommitGroupBuilder, CommitGroupPosition, Entry, EntryKind, FileHeader, FileSpan, Lineage,
@@ -19,12 +26,6 @@ use super::recovery::log_checkpoint::{LogCheckpoint, StoredWatermark};
 use super::segment::extent::Extent;
 use super::segment::offset_index::ChecksumRange;
 use super::segment::{SavedProducers, Segment};
-use crate::io::buffer::arena::Arena;
-use crate::io::sim::{Faults, World};
-use crate::link::golden::Samples;
-use crate::protocol::Uuid;
-use crate::record::control::{EndTransactionMarker, end_transaction_marker, reset_marker, revoking_marker};
-use crate::version::Version;
 
 const ID: PartitionId = PartitionId { topic_id: Uuid([7; 16]), partition: 3 };
 const RANGE: ChecksumRange =

@@ -23,7 +23,7 @@ pub mod producers;
 pub mod recovery;
 pub mod segment;
 
-pub use crate::ids::PartitionId;
+pub use engine_runtime::ids::PartitionId;
 pub use partition::Log;
 pub use recovery::compaction_bounds::Bounds as CompactionBounds;
 pub use recovery::leader_epochs::LeaderEpochs;

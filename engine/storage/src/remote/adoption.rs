@@ -3,16 +3,16 @@
 //! The copy gets a sequence number far above all others, so that no former leader's sweep can delete it.
 
 use bytes::Bytes;
+use engine_metadata::metadata::remote::{ObjectSummary, RemotePointer};
+use engine_runtime::io::LocalFuture;
+use engine_runtime::io::store::{StoreError, StoreErrorKind};
 
 use super::catalog::Catalog;
 use super::client::StoreClient;
 use super::listing::{EMPTY_SEQUENCE_STEP, Listing, NameLookup};
 use super::manifest::{Checksum, Entry, MAX_MANIFEST_BYTES, Manifest};
 use super::names::{self, RoundId};
-use crate::io::LocalFuture;
-use crate::io::store::{StoreError, StoreErrorKind};
 use crate::log::PartitionId;
-use crate::metadata::remote::{ObjectSummary, RemotePointer};
 
 /// The distance between the greatest sequence number in the store and that of an adopted manifest.
 const SEQUENCE_GAP: u64 = 1 << 20;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::io::{Instant, Io};
+use engine_runtime::io::{Instant, Io};
 
 const MIN_DELAY: Duration = Duration::from_millis(250);
 

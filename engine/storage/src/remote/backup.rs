@@ -15,21 +15,21 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use engine_metadata::metadata::configs::MAX_VALUE_BYTES;
+use engine_metadata::metadata::configs::topic_configs::is_tiered;
+use engine_metadata::metadata::remote::{MAX_SAVED_PRODUCER_ID, RESTORE_PRODUCER_ID_GAP};
+use engine_metadata::metadata::{MetadataImage, Settings, is_internal};
+use engine_runtime::io::YieldBudget;
+use engine_runtime::io::store::StoreError;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use wire::protocol::Uuid;
+use wire::protocol::decoder::MAX_STRING_BYTES;
 
 use super::client::{MAX_PARSED_BYTES, StoreClient};
 use super::retention::RetentionPolicy;
 use super::settings::{self, SavedSetting, shorten};
 use super::validation::{Checked, parse_json, require};
-use crate::io::YieldBudget;
-use crate::io::store::StoreError;
-use crate::metadata::configs::MAX_VALUE_BYTES;
-use crate::metadata::configs::topic_configs::is_tiered;
-use crate::metadata::remote::{MAX_SAVED_PRODUCER_ID, RESTORE_PRODUCER_ID_GAP};
-use crate::metadata::{MetadataImage, Settings, is_internal};
-use crate::protocol::Uuid;
-use crate::protocol::decoder::MAX_STRING_BYTES;
 
 /// The store's directory for the backups of all clusters.
 pub const BACKUPS: &str = "backup";
@@ -486,8 +486,8 @@ mod tests {
             }
         };
         let names = [Source("s"), TakenOver, Settings, Replaced("t"), Acls, Finished].map(name);
-        crate::link::golden::Samples::default()
+        engine_runtime::link::golden::Samples::default()
             .text("the names", &names.join("\n"))
-            .check("restore-milestones", crate::version::Version::V1);
+            .check("restore-milestones", engine_runtime::version::Version::V1);
     }
 }

@@ -10,18 +10,19 @@ use std::ops::Deref;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_metadata::metadata::remote::RemotePointer;
+use engine_runtime::io::LocalFuture;
+use engine_runtime::io::store::{StoreError, StoreErrorKind};
+use engine_runtime::memory::{MemoryBudget, Permit};
+
 use super::client::StoreClient;
 use super::index::{ObjectIndex, parse_state};
 use super::manifest::{Checksum, Entry, Manifest, unseal};
 use super::memory::{MemoryPool, PoolMemory};
 use super::names::{self, RoundId};
 use super::validation::{Checked, MALFORMED, corrupt};
-use crate::io::LocalFuture;
-use crate::io::store::{StoreError, StoreErrorKind};
 use crate::log::PartitionId;
 use crate::log::maintenance::log_state::LogState;
-use crate::memory::{MemoryBudget, Permit};
-use crate::metadata::remote::RemotePointer;
 
 /// The cache's size, in 64ths of the core's memory.
 const CACHE_SHARES: usize = 1;
@@ -248,11 +249,12 @@ impl Catalog {
 mod tests {
     use std::sync::Arc;
 
+    use engine_runtime::io::Io;
+    use engine_runtime::io::sim::store::SimStore;
+    use engine_runtime::io::sim::{Faults, World};
+    use wire::protocol::Uuid;
+
     use super::*;
-    use crate::io::Io;
-    use crate::io::sim::store::SimStore;
-    use crate::io::sim::{Faults, World};
-    use crate::protocol::Uuid;
     use crate::remote::index::RemoteChecksumRange;
 
     const MEMORY_BYTES: usize = 64 << 20;

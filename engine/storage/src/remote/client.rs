@@ -10,16 +10,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_runtime::io::local::{FifoLock, Notify};
+use engine_runtime::io::store::{
+    MAX_LISTED_NAMES, ObjectStore, StoreError, StoreErrorKind, StoreRequest, StoreResponse,
+};
+use engine_runtime::io::{Io, SharedRateLimiter};
+use engine_runtime::memory::MemoryBudget;
 use futures_lite::future::or;
 
 use super::index::RemoteChecksumRange;
 use super::manifest::{Checksum, has_other_format, unseal};
 use super::names;
 use super::validation::{Checked, TOO_LARGE, corrupt};
-use crate::io::local::{FifoLock, Notify};
-use crate::io::store::{MAX_LISTED_NAMES, ObjectStore, StoreError, StoreErrorKind, StoreRequest, StoreResponse};
-use crate::io::{Io, SharedRateLimiter};
-use crate::memory::MemoryBudget;
 
 /// The deadline of a request, to which a second is added for each 256 KiB.
 const TIMEOUT: Duration = Duration::from_secs(15);

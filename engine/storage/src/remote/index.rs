@@ -4,13 +4,13 @@
 //! Numbers are big-endian. Each of the two lists is preceded by its length, as a `u32`.
 
 use bytes::{Buf, BufMut, Bytes};
+use engine_runtime::limits::{PRODUCER_BYTES, is_plausible_count};
+use wire::record::batches;
 
 use super::manifest::Entry;
 use super::validation::{Checked, MALFORMED, TOO_LARGE, require};
-use crate::limits::{PRODUCER_BYTES, is_plausible_count};
 use crate::log::maintenance::log_state::LogState;
 use crate::log::producers::aborted::AbortedTransaction;
-use crate::record::batches;
 
 /// Whole batches under one CRC, within one part of an object. The range also covers any offsets before its first batch
 /// that compaction has removed, so it always ends with a batch.

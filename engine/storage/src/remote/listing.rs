@@ -6,12 +6,13 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
+use engine_runtime::io::LocalFuture;
+use engine_runtime::io::store::StoreError;
+
 use super::catalog::{Catalog, Loaded};
 use super::client::StoreClient;
 use super::manifest::{Entry, Manifest};
 use super::names;
-use crate::io::LocalFuture;
-use crate::io::store::StoreError;
 use crate::log::PartitionId;
 
 /// The number of names that a [`Listing`] keeps. Further names are listed again when they are needed.

@@ -6,17 +6,17 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use engine_metadata::metadata::remote::{ObjectSummary, RemotePointer};
+use engine_runtime::io::store::StoreError;
+use engine_runtime::limits::is_plausible_count;
+use engine_runtime::version::FORMAT;
 use serde::{Deserialize, Serialize};
 
 use super::backup::{Dated, validate_description};
 use super::names::{self, RoundId};
 use super::retention::RetentionPolicy;
 use super::validation::{Checked, MALFORMED, TOO_LARGE, parse_json, require, unwritable};
-use crate::io::store::StoreError;
-use crate::limits::is_plausible_count;
 use crate::log::PartitionId;
-use crate::metadata::remote::{ObjectSummary, RemotePointer};
-use crate::version::FORMAT;
 
 /// The number of entries in a page. A manifest lists at most twice as many objects itself.
 pub(crate) const PAGE_ENTRIES: usize = 256;

@@ -3,8 +3,8 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use crate::io::local::{FifoLock, Notify};
-use crate::memory::{Class, MemoryBudget, Permit, Reservation};
+use engine_runtime::io::local::{FifoLock, Notify};
+use engine_runtime::memory::{Class, MemoryBudget, Permit, Reservation};
 
 /// The shares of all pools of a core.
 const ALL_SHARES: usize = 7;

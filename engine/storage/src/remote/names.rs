@@ -8,8 +8,9 @@
 //!
 //! Invariant: a name is never used for other bytes, because each upload round draws a random nonce (TS1).
 
+use wire::protocol::Uuid;
+
 use crate::log::PartitionId;
-use crate::protocol::Uuid;
 
 /// The directory of the owner markers.
 pub const OWNERS: &str = "owner";

@@ -19,7 +19,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_metadata::metadata::remote::RemotePointer;
+use engine_runtime::io::local::{FifoLock, Notify};
+use engine_runtime::io::store::StoreError;
+use engine_runtime::io::{Class, Instant, LocalFuture};
+use engine_runtime::memory::MemoryBudget;
 use futures_lite::future::or;
+use wire::record::batches;
 
 use super::backoff::Backoff;
 use super::catalog::{Catalog, Loaded};
@@ -28,16 +34,10 @@ use super::index::{ObjectIndex, RemoteChecksumRange};
 use super::manifest::Entry;
 use super::memory::{MemoryPool, PoolMemory};
 use super::names;
-use crate::io::local::{FifoLock, Notify};
-use crate::io::store::StoreError;
-use crate::io::{Class, Instant, LocalFuture};
 use crate::log::PartitionId;
 use crate::log::partition::reader::ReadBounds;
 use crate::log::partition::tail::BatchCollector;
 use crate::log::producers::aborted::AbortedTransaction;
-use crate::memory::MemoryBudget;
-use crate::metadata::remote::RemotePointer;
-use crate::record::batches;
 
 /// The cache's size, in 64ths of the core's memory.
 const CACHE_SHARES: usize = 4;
@@ -588,7 +588,10 @@ impl RemoteReader {
         let began = self.client.io().now();
         let loaded = self.client.get_batches(&names::part(id, &object.stem, ranges[0].part), ranges).await;
         if planted!(LoadEndsWithRequest) && self.client.io().now().since(began) > Duration::from_millis(500) {
-            return Err(StoreError::new(crate::io::store::StoreErrorKind::Unavailable, "the fetch has returned"));
+            return Err(StoreError::new(
+                engine_runtime::io::store::StoreErrorKind::Unavailable,
+                "the fetch has returned",
+            ));
         }
         let mut loaded = loaded?;
         if let Some(permit) = permit {

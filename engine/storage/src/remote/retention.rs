@@ -7,14 +7,14 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use engine_metadata::metadata::configs::broker_configs::BrokerValues;
+use engine_metadata::metadata::configs::topic_configs::{RETENTION_TIME, TopicConfig, is_tiered};
+use engine_metadata::metadata::remote::ObjectSummary;
 use serde::{Deserialize, Serialize};
 
 use super::validation::{Checked, require};
 use crate::log::maintenance::retention::RetentionUnit;
 use crate::log::partition::config::Retention;
-use crate::metadata::configs::broker_configs::BrokerValues;
-use crate::metadata::configs::topic_configs::{RETENTION_TIME, TopicConfig, is_tiered};
-use crate::metadata::remote::ObjectSummary;
 
 type Configs = BTreeMap<String, String>;
 
@@ -160,8 +160,9 @@ pub fn as_unit(object: ObjectSummary) -> RetentionUnit {
 
 #[cfg(test)]
 mod tests {
+    use engine_metadata::metadata::configs::topic_configs;
+
     use super::*;
-    use crate::metadata::configs::topic_configs;
 
     fn configs(text: &str) -> Configs {
         let pairs = text.split_whitespace().filter_map(|pair| pair.split_once('='));

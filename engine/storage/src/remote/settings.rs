@@ -6,15 +6,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use engine_metadata::metadata::MetadataRecord;
+use engine_metadata::metadata::acls::AclBinding;
+use engine_metadata::metadata::configs::broker_configs::{self, UpdateMode};
+use engine_metadata::metadata::configs::resource_configs::{self, ResourceKind};
+use engine_metadata::metadata::quotas::CONNECTION_CREATION_RATE;
+use engine_metadata::metadata::records::encode_all;
 use serde::{Deserialize, Serialize};
-
-use crate::metadata::MetadataRecord;
-use crate::metadata::acls::AclBinding;
-use crate::metadata::configs::broker_configs::{self, UpdateMode};
-use crate::metadata::configs::resource_configs::{self, ResourceKind};
-use crate::metadata::quotas::CONNECTION_CREATION_RATE;
-use crate::metadata::records::encode_all;
-use crate::protocol::decoder::MAX_STRING_BYTES;
+use wire::protocol::decoder::MAX_STRING_BYTES;
 
 /// The beginnings of the names of the dynamic cluster-wide configs that a backup may carry. None of these decides who
 /// may connect or act, holds a secret, or names a file or a class.
@@ -152,8 +151,9 @@ pub fn describe(record: &MetadataRecord) -> String {
 
 #[cfg(test)]
 mod tests {
+    use engine_metadata::metadata::configs::broker_configs::{BROKER_CONFIGS, INTERNAL_CONFIGS};
+
     use super::*;
-    use crate::metadata::configs::broker_configs::{BROKER_CONFIGS, INTERNAL_CONFIGS};
 
     /// A new dynamic config must be added to this list or to the portable ones.
     #[test]

@@ -3,9 +3,8 @@
 //! A writer of the store can compute a checksum. Each kind of object therefore has one function that parses and
 //! validates it. Readers get objects only through that function, and writers call it before they write.
 
+use engine_runtime::io::store::{StoreError, StoreErrorKind};
 use serde::de::DeserializeOwned;
-
-use crate::io::store::{StoreError, StoreErrorKind};
 
 /// The result of a validation. The error says what is wrong with the object, and never quotes it.
 pub type Checked<T = ()> = Result<T, &'static str>;

@@ -1,14 +1,14 @@
 //! Checks that the objects of a partition exist and pass their checksums, a few at a time.
 
+use engine_metadata::metadata::remote::RemotePointer;
+use engine_runtime::io::LocalFuture;
+use engine_runtime::io::store::StoreError;
 use serde::{Deserialize, Serialize};
 
 use super::catalog::Catalog;
 use super::client::StoreClient;
 use super::names;
-use crate::io::LocalFuture;
-use crate::io::store::StoreError;
 use crate::log::PartitionId;
-use crate::metadata::remote::RemotePointer;
 
 /// The bytes after which a step ends, so that a client gets a response in time.
 const MAX_STEP_BYTES: u64 = 32 << 20;

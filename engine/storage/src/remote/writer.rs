@@ -9,6 +9,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use engine_metadata::metadata::remote::RemotePointer;
+use engine_runtime::io::store::{StoreError, StoreErrorKind};
+use engine_runtime::io::{Class, local};
+use wire::record::batches;
 
 use super::backoff::Backoff;
 use super::catalog::Catalog;
@@ -18,13 +22,9 @@ use super::manifest::{Checksum, Entry, Manifest, PAGE_ENTRIES};
 use super::memory::{MemoryPool, PoolMemory};
 use super::names::{self, RoundId};
 use super::validation::{TOO_LARGE, require, unwritable};
-use crate::io::store::{StoreError, StoreErrorKind};
-use crate::io::{Class, local};
 use crate::log::PartitionId;
 use crate::log::maintenance::log_state::LogState;
 use crate::log::producers::aborted::AbortedTransaction;
-use crate::metadata::remote::RemotePointer;
-use crate::record::batches;
 
 const MAX_PART_BYTES: usize = 8 << 20;
 const MAX_RANGE_BYTES: usize = 1 << 20;

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use engine_runtime::io::Instant;
+
 use super::ReplicationTimeouts;
-use crate::io::Instant;
 
 /// A replica is slow if it takes this many times longer than the slowest other in-sync replica.
 const SLOW_FACTOR: u32 = 8;

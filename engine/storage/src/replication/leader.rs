@@ -11,12 +11,13 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use engine_metadata::metadata::partitions::{IsrChange, NO_EPOCH};
+use engine_runtime::io::Instant;
+
 use super::lag::LagTracker;
 use super::lease::LeaderLease;
 use super::message::{Append, AppendError, AppendResponse};
 use super::{BrokerIncarnation, LogView, Metadata, ReplicationTimeouts, StoredWatermark};
-use crate::io::Instant;
-use crate::metadata::partitions::{IsrChange, NO_EPOCH};
 
 /// Shortens the leader's retry delay when a follower replies that it is not ready for an append. The delay is then
 /// [`ReplicationTimeouts::retry`] divided by this value. Such a follower is usually just waiting for newer metadata.
@@ -591,9 +592,10 @@ impl Leader {
 
 #[cfg(test)]
 mod tests {
+    use wire::protocol::Uuid;
+
     use super::*;
     use crate::log::LeaderEpochs;
-    use crate::protocol::Uuid;
 
     const FOLLOWER: BrokerIncarnation = BrokerIncarnation { broker: 2, incarnation: Uuid::ZERO };
 

@@ -10,9 +10,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use engine_runtime::io::Instant;
+use wire::protocol::Uuid;
+
 use super::BrokerIncarnation;
-use crate::io::Instant;
-use crate::protocol::Uuid;
 
 /// The broker session timeout divided by this number is the settling time. When contact with another broker resumes,
 /// its keep-alives are ignored for that long.

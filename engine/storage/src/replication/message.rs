@@ -2,9 +2,9 @@
 //! identifies the sender.
 
 use bytes::Bytes;
+use engine_runtime::link::field::{Decoder, Encoder, Field, fields, sent_as, variants};
 
 use super::LogView;
-use crate::link::field::{Decoder, Encoder, Field, fields, sent_as, variants};
 use crate::log::{CompactionBounds, LeaderEpochs, PartitionId};
 
 /// A replication message between the shards of two brokers.
@@ -51,7 +51,7 @@ impl Field for Message {
     }
 
     #[cfg(feature = "sim")]
-    fn samples(seed: u8, version: crate::version::Version) -> Vec<Message> {
+    fn samples(seed: u8, version: engine_runtime::version::Version) -> Vec<Message> {
         let appends = Field::samples(seed, version).into_iter().map(Message::Appends);
         let responses = Field::samples(seed, version).into_iter().map(Message::Responses);
         appends.chain(responses).chain([Message::KeepAlive]).collect()

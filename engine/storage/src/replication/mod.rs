@@ -19,17 +19,18 @@ pub mod message;
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::io::Instant;
-pub use crate::log::StoredWatermark;
-use crate::log::{CompactionBounds, LeaderEpochs};
-use crate::metadata::MetadataImage;
-use crate::metadata::partitions::{IsrChange, NO_EPOCH, NO_LEADER, PartitionState};
-use crate::protocol::Uuid;
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::partitions::{IsrChange, NO_EPOCH, NO_LEADER, PartitionState};
+use engine_runtime::io::Instant;
 use follower::Follower;
 pub use follower::Step;
 use leader::Leader;
 use lease::LeaderLease;
 use message::{Append, AppendResponse};
+use wire::protocol::Uuid;
+
+pub use crate::log::StoredWatermark;
+use crate::log::{CompactionBounds, LeaderEpochs};
 
 /// Caps the exponential backoff between a leader's attempts to resign leadership because of a slow or full disk: the
 /// delay doubles at most this many times.

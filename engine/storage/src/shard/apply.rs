@@ -7,25 +7,26 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine_metadata::metadata::configs::effective::TopicConfigResolver;
+use engine_metadata::metadata::configs::topic_configs::TopicConfig;
+use engine_metadata::metadata::image::Topic;
+use engine_metadata::metadata::partitions::NO_EPOCH;
+use engine_metadata::metadata::{MetadataDelta, MetadataImage, NewImage};
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Class, YieldBudget};
+use engine_runtime::limits::{PARTITION_BYTES, PARTITION_RECORD_BYTES, TOPIC_NAME_COPIES};
+use wire::protocol::{ErrorCode, Uuid};
+
 use super::Shard;
 use super::message::Reply;
 use super::partition::Partition;
 use super::reply::ReplyTo;
 use super::storage::data_dirs::DirAssignment;
 use super::tiering::remote_range;
-use crate::io::local::Notify;
-use crate::io::{Class, YieldBudget};
-use crate::limits::{PARTITION_BYTES, PARTITION_RECORD_BYTES, TOPIC_NAME_COPIES};
 use crate::log::partition::SharedLog;
 use crate::log::partition::directory::fallback_name;
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::log::{Log, PartitionId};
-use crate::metadata::configs::effective::TopicConfigResolver;
-use crate::metadata::configs::topic_configs::TopicConfig;
-use crate::metadata::image::Topic;
-use crate::metadata::partitions::NO_EPOCH;
-use crate::metadata::{MetadataDelta, MetadataImage, NewImage};
-use crate::protocol::{ErrorCode, Uuid};
 
 /// FIFO queue of metadata images waiting to be applied.
 #[derive(Default)]

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use crate::io::{Instant, Io, ceil_seconds};
+use engine_runtime::io::{Instant, Io, ceil_seconds};
 
 /// The wall clock has jumped if it deviates from the monotonic clock by more than this between two samples.
 const JUMP_MS: u64 = 60_000;

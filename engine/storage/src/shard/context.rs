@@ -9,19 +9,20 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::metadata::{MetadataImage, Settings};
+use engine_runtime::io::{Instant, Io};
+use engine_runtime::memory::{CachePool, MemoryBudget};
+
 use super::clock::SteadyClock;
 use super::node_events::NodeEvents;
 use super::partition_map::PartitionMap;
 use super::rate_limits::NodeRateLimiters;
 use super::storage::data_dirs::DirAssignment;
 use super::transaction_ends::TransactionEnds;
-use crate::io::{Instant, Io};
 use crate::log::PartitionId;
 use crate::log::journal::{DiskFailure, Journal};
 use crate::log::partition::SharedLog;
-use crate::memory::{CachePool, MemoryBudget};
-use crate::metadata::partitions::PartitionState;
-use crate::metadata::{MetadataImage, Settings};
 
 /// How often a task that sleeps for a configured interval checks whether the config has changed.
 const CONFIG_POLL_INTERVAL: Duration = Duration::from_mins(1);

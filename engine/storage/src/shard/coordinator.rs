@@ -1,7 +1,7 @@
 //! Runs the group, transaction and share coordinators on one CPU core.
 //!
 //! There is one coordinator for each internal topic partition led here. It is a state machine (see
-//! [`crate::coordinator`]), loaded from the partition's log. A single task passes events, such as requests and timer
+//! [`engine_coordinator::coordinator`]), loaded from the partition's log. A single task passes events, such as requests and timer
 //! ticks, to the coordinators and appends the records that they produce. Requests are processed in arrival order,
 //! unless [`admission`] control postpones them. This module does not interpret requests.
 //!
@@ -26,6 +26,26 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use admission::{RegexLookups, WaitQueue};
+use engine_coordinator::coordinator::group::config::GroupConfig;
+use engine_coordinator::coordinator::group::positions::GroupPositions;
+use engine_coordinator::coordinator::share_state::ShareConfig;
+use engine_coordinator::coordinator::transaction::TransactionConfig;
+use engine_coordinator::coordinator::{
+    self, Context, CoordinatorKind, Markers, Producer, Record, StateMachine, Step, Ticket, Topics,
+};
+use engine_metadata::metadata::configs::broker_configs::BrokerValues;
+use engine_metadata::metadata::{MetadataDelta, MetadataImage};
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Class, Instant};
+use engine_runtime::limits::COORDINATOR_BATCH_BYTES;
+use engine_runtime::memory::{Class as Memory, MemoryBudget, Reservation};
+use limits::ExistingClientReserve;
+use topics::ImageTopics;
+use trimming::LogTrimmer;
+use wire::protocol::{ErrorCode, Uuid};
+use wire::record::BatchBuilder;
+
 use super::context::ShardContext;
 use super::fetch::Fetcher;
 use super::lag::LagReader;
@@ -35,25 +55,6 @@ use super::reply::ReplyTo;
 use super::storage::disk_errors::DiskHealth;
 use super::storage::housekeeping::Housekeeper;
 use super::upcalls::{ReplicaEvents, Upcall};
-use crate::coordinator::group::config::GroupConfig;
-use crate::coordinator::group::positions::GroupPositions;
-use crate::coordinator::share_state::ShareConfig;
-use crate::coordinator::transaction::TransactionConfig;
-use crate::coordinator::{
-    self, Context, CoordinatorKind, Markers, Producer, Record, StateMachine, Step, Ticket, Topics,
-};
-use crate::io::local::Notify;
-use crate::io::{Class, Instant};
-use crate::limits::COORDINATOR_BATCH_BYTES;
-use crate::memory::{Class as Memory, MemoryBudget, Reservation};
-use crate::metadata::configs::broker_configs::BrokerValues;
-use crate::metadata::{MetadataDelta, MetadataImage};
-use crate::protocol::{ErrorCode, Uuid};
-use crate::record::BatchBuilder;
-use admission::{RegexLookups, WaitQueue};
-use limits::ExistingClientReserve;
-use topics::ImageTopics;
-use trimming::LogTrimmer;
 
 /// Maximum number of queued requests and events that the coordinator task handles before it checks for timeouts again.
 const MAX_INPUTS_PER_ROUND: usize = 64;

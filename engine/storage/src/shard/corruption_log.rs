@@ -11,7 +11,8 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::io::Instant;
+use engine_runtime::io::Instant;
+
 use crate::log::{Log, PartitionId};
 
 /// Minimum interval between two lines about the same kind of problem in one partition.

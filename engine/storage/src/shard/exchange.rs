@@ -14,14 +14,14 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use engine_runtime::io::Instant;
+use engine_runtime::io::local::Notify;
+use engine_runtime::memory::Reservation;
 use slab::Slab;
+use wire::protocol::ErrorCode;
+use wire::record::{Checked, Rejected, TopicRules};
 
 use super::message::{Origin, Parts, ProducePart, Produced};
-use crate::io::Instant;
-use crate::io::local::Notify;
-use crate::memory::Reservation;
-use crate::protocol::ErrorCode;
-use crate::record::{Checked, Rejected, TopicRules};
 
 /// A message is sent as soon as it has this many batches, so that its receiver can work while the sender continues.
 const MAX_BATCHES_PER_MESSAGE: usize = 64;

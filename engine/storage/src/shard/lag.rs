@@ -13,21 +13,22 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_runtime::io::{BYTES_PER_COST, Instant, YieldBudget};
+use engine_runtime::memory::{Loan, MemoryBudget};
+use wire::protocol::ErrorCode;
+use wire::record::batch::BatchView;
+use wire::record::{Scratch, batches};
+
 use super::context::ShardContext;
 use super::fetch::Fetcher;
 use super::message::{LagOrigin, PartitionId, PartitionLag, ReadFrom};
 use super::storage::LogStore;
 use super::upcalls::{RequestRouter, Upcall};
-use crate::io::{BYTES_PER_COST, Instant, YieldBudget};
 use crate::log::CompactionBounds;
 use crate::log::partition::SharedLog;
 use crate::log::partition::gaps;
 use crate::log::partition::lag;
 use crate::log::partition::reader::{self, ReadOutcome};
-use crate::memory::{Loan, MemoryBudget};
-use crate::protocol::ErrorCode;
-use crate::record::batch::BatchView;
-use crate::record::{Scratch, batches};
 
 /// How long one request may read logs. Later searches end where they are, and the next request continues them.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(1);

@@ -9,21 +9,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_coordinator::coordinator;
+use engine_coordinator::fetching::watch::{Marks, Slot, Watch};
+use engine_coordinator::fetching::{Observation, SessionCall, SessionReply};
+pub use engine_coordinator::sharing::partition::{Acknowledgement, AcquireMode, Acquired, RENEW, Span};
+use engine_metadata::metadata::remote::RemotePointer;
+use engine_metadata::metadata::{MetadataDelta, MetadataImage};
+use engine_runtime::io::Instant;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
+use wire::protocol::ErrorCode;
+pub use wire::record::control::EndTransactionMarker;
+use wire::record::validate::RecordError;
 
-use crate::coordinator;
-use crate::fetching::watch::{Marks, Slot, Watch};
-use crate::fetching::{Observation, SessionCall, SessionReply};
-use crate::io::Instant;
 pub use crate::log::PartitionId;
 pub use crate::log::producers::state::ActiveProducer;
-use crate::metadata::remote::RemotePointer;
-use crate::metadata::{MetadataDelta, MetadataImage};
-use crate::protocol::ErrorCode;
-pub use crate::record::control::EndTransactionMarker;
-use crate::record::validate::RecordError;
-pub use crate::sharing::partition::{Acknowledgement, AcquireMode, Acquired, RENEW, Span};
 
 /// A list with an entry for each partition of a produce request. A single entry needs no allocation.
 pub type Parts<T> = SmallVec<[T; 1]>;
@@ -445,7 +445,7 @@ pub struct MirrorProgress {
     /// The reason why the partition makes no progress, as a clause.
     pub problem: Option<String>,
 }
-crate::link::field::fields!(MirrorProgress {
+engine_runtime::link::field::fields!(MirrorProgress {
     start,
     stable_end,
     committed_end,

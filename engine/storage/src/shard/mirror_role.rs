@@ -1,7 +1,8 @@
 //! How a partition that is or has been mirrored differs from others (`engine/docs/mirroring.md`).
 
+use engine_metadata::metadata::mirrors::Seal;
+
 use crate::log::Log;
-use crate::metadata::mirrors::Seal;
 
 /// The mirroring state of one replica.
 pub(super) struct MirrorRole {

@@ -7,11 +7,12 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 
+use engine_runtime::io::Instant;
+use wire::protocol::ErrorCode;
+
 use super::context::ShardContext;
 use super::message::MirrorProgress;
-use crate::io::Instant;
 use crate::log::PartitionId;
-use crate::protocol::ErrorCode;
 
 /// A partition and the epoch in which this broker must lead it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -44,24 +44,19 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
-use crate::fetching::FetchSessions;
-use crate::io::local::{self, Notify};
-use crate::io::store::ObjectStore;
-use crate::io::{Class, Io, YieldBudget};
-use crate::limits::{FETCH_SESSION_EVICTION, MAX_CONCURRENT_REGEX_LOOKUPS, SegmentDescriptors};
-use crate::log::PartitionId;
-use crate::log::journal::reserve::StartupReserve;
-use crate::log::journal::{DiskFailure, Journal};
-use crate::log::recovery::checkpoint::Checkpoint;
-use crate::log::segment::trash::Trash;
-use crate::memory::{CachePool, Class as Memory, MemoryBudget, Reservation};
-use crate::metadata::image::LocalImage;
-use crate::metadata::{MetadataDelta, MetadataImage, Settings};
 use apply::ApplyQueue;
 use clock::SteadyClock;
 use context::ShardContext;
 use coordinator::Coordinators;
 use coordinator::markers::MarkerSender;
+use engine_coordinator::fetching::FetchSessions;
+use engine_metadata::metadata::image::LocalImage;
+use engine_metadata::metadata::{MetadataDelta, MetadataImage, Settings};
+use engine_runtime::io::local::{self, Notify};
+use engine_runtime::io::store::ObjectStore;
+use engine_runtime::io::{Class, Io, YieldBudget};
+use engine_runtime::limits::{FETCH_SESSION_EVICTION, MAX_CONCURRENT_REGEX_LOOKUPS, SegmentDescriptors};
+use engine_runtime::memory::{CachePool, Class as Memory, MemoryBudget, Reservation};
 use exchange::Exchange;
 use fetch::Fetcher;
 use lag::LagReader;
@@ -105,6 +100,12 @@ use tiering::RemoteTier;
 use tiering::uploads::Uploader;
 use transaction_ends::TransactionEnds;
 use upcalls::Upcall;
+
+use crate::log::PartitionId;
+use crate::log::journal::reserve::StartupReserve;
+use crate::log::journal::{DiskFailure, Journal};
+use crate::log::recovery::checkpoint::Checkpoint;
+use crate::log::segment::trash::Trash;
 
 /// Serves the partitions that one CPU core owns. It dispatches requests, applies metadata changes, and handles produce
 /// requests and replication.

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::io::Instant;
+use engine_runtime::io::Instant;
 
 /// Minimum interval between two log lines for the same [`NodeWarning`].
 const REPEAT_INTERVAL: Duration = Duration::from_mins(1);

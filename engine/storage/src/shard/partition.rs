@@ -13,6 +13,19 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine_coordinator::fetching::watch::{Marks, Slot, VisibleEnd, Watch};
+use engine_metadata::metadata::configs::topic_configs::TopicConfig;
+use engine_metadata::metadata::image::Topic;
+use engine_metadata::metadata::is_internal;
+use engine_metadata::metadata::mirrors::Seal;
+use engine_runtime::io::Instant;
+use engine_runtime::limits::MAX_LOG_END_OFFSET;
+use wire::protocol::ErrorCode;
+use wire::record::batch::{BatchView, NO_SEQUENCE};
+use wire::record::control::end_transaction_marker;
+use wire::record::validate::{Append, Origin, Rejected, check};
+use wire::record::{Checked, Codec, Scratch, TimestampType, TopicRules, Validated};
+
 use super::message::{
     EpochEndResult, ListedOffset, LogEnd, MarkerPart, ProducePart, Produced, ReadFrom, ReadPart, RejectionDetails,
     Verification, VerificationGuard, VerifyTransaction,
@@ -23,23 +36,11 @@ use super::role::LeaderState;
 use super::sample::SampleState;
 use super::storage::data_dirs::DirAssignment;
 use super::waiters::{CommitWaiters, Waiter};
-use crate::fetching::watch::{Marks, Slot, VisibleEnd, Watch};
-use crate::io::Instant;
-use crate::limits::MAX_LOG_END_OFFSET;
 use crate::log::journal::Journal;
 use crate::log::partition::SharedLog;
 use crate::log::partition::config::{LogConfig, Retention};
 use crate::log::producers::state::{IncomingBatch, SequenceCheck};
 use crate::log::{Log, PartitionId};
-use crate::metadata::configs::topic_configs::TopicConfig;
-use crate::metadata::image::Topic;
-use crate::metadata::is_internal;
-use crate::metadata::mirrors::Seal;
-use crate::protocol::ErrorCode;
-use crate::record::batch::{BatchView, NO_SEQUENCE};
-use crate::record::control::end_transaction_marker;
-use crate::record::validate::{Append, Origin, Rejected, check};
-use crate::record::{Checked, Codec, Scratch, TimestampType, TopicRules, Validated};
 
 /// How long a leader's reply to `Request::ReclaimSpace` is relied on.
 const RECLAIM_REPLY_LIFETIME: Duration = Duration::from_secs(3);
@@ -245,7 +246,7 @@ impl Partition {
         self.rules.max_message_bytes
     }
 
-    /// Applies the topic's effective configs, and the result of [`crate::metadata::mirrors::Mirrors::seal`].
+    /// Applies the topic's effective configs, and the result of [`engine_metadata::metadata::mirrors::Mirrors::seal`].
     pub(crate) fn apply(&mut self, config: &TopicConfig, seal: Option<Option<Seal>>) {
         self.rules = topic_rules(config);
         self.relaxed = config.durability_relaxed && !config.is_registry;

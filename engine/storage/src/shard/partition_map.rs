@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::ops::Index;
 
 use hashbrown::HashTable;
+use wire::protocol::Uuid;
 
 use super::partition::Partition;
 use crate::log::PartitionId;
-use crate::protocol::Uuid;
 
 /// A map with hashed lookups, because every produced batch needs several. Iteration is in id order, so that the
 /// simulation is deterministic.

@@ -1,6 +1,6 @@
 //! Requests that wait for records to be loaded from the remote tier, each with a deadline.
 //!
-//! A fetch that waits for new records does so on its own core; see [`crate::fetching::watch`].
+//! A fetch that waits for new records does so on its own core; see [`engine_coordinator::fetching::watch`].
 //!
 //! Invariant: each request is completed exactly once, by its condition, its deadline or cancellation.
 
@@ -8,10 +8,11 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Instant, Io};
+
 use super::message::Reply;
 use super::reply::ReplyTo;
-use crate::io::local::Notify;
-use crate::io::{Instant, Io};
 
 /// A request that awaits loads from the remote tier.
 pub(crate) struct PendingAwait {

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use crate::io::SharedRateLimiter;
+use engine_runtime::io::SharedRateLimiter;
 
 /// The rate limiters that the shards of a node share.
 #[derive(Default)]

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_runtime::io::{Instant, YieldBudget};
 use futures_lite::future::or;
 
 use super::context::ShardContext;
@@ -20,7 +21,6 @@ use super::storage::disk_quota::DiskQuota;
 use super::storage::housekeeping::Housekeeper;
 use super::tiering::uploads::Uploader;
 use super::upcalls::{RequestRouter, Upcall};
-use crate::io::{Instant, YieldBudget};
 use crate::log::partition::SharedLog;
 use crate::log::{Log, PartitionId};
 

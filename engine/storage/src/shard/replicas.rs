@@ -20,27 +20,28 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use super::Shard;
-use super::partition::Partition;
-use super::storage::hung_disks::HungDisks;
-use crate::io::local::{FifoLock, Notify};
-use crate::io::{Instant, Io, YieldBudget};
-use crate::limits::JOURNAL_FILES;
-use crate::link::frame::Sender;
-use crate::link::trust::Trust;
-use crate::log::partition::remote::RemoteConflict;
-use crate::log::{CompactionBounds, Log, PartitionId};
-use crate::metadata::image::Topic;
-use crate::metadata::partitions::{IsrChange, UNSAFE_RECOVERY_EPOCH_BUMP};
-use crate::metadata::session_timing::SessionTiming;
-use crate::metadata::{MetadataImage, Settings};
-use crate::protocol::{ErrorCode, Uuid};
-use crate::replication::lease::LeaderLease;
-use crate::replication::{BrokerIncarnation, LogView, Metadata, Replica, ReplicationTimeouts};
+use engine_metadata::metadata::image::Topic;
+use engine_metadata::metadata::partitions::{IsrChange, UNSAFE_RECOVERY_EPOCH_BUMP};
+use engine_metadata::metadata::session_timing::SessionTiming;
+use engine_metadata::metadata::{MetadataImage, Settings};
+use engine_runtime::io::local::{FifoLock, Notify};
+use engine_runtime::io::{Instant, Io, YieldBudget};
+use engine_runtime::limits::JOURNAL_FILES;
+use engine_runtime::link::frame::Sender;
+use engine_runtime::link::trust::Trust;
 use leader::FollowerLink;
 use links::{LeaderLink, Link};
 use log_reset::LogReset;
 use throttles::{ThrottledReplicas, Throttles};
+use wire::protocol::{ErrorCode, Uuid};
+
+use super::Shard;
+use super::partition::Partition;
+use super::storage::hung_disks::HungDisks;
+use crate::log::partition::remote::RemoteConflict;
+use crate::log::{CompactionBounds, Log, PartitionId};
+use crate::replication::lease::LeaderLease;
+use crate::replication::{BrokerIncarnation, LogView, Metadata, Replica, ReplicationTimeouts};
 
 /// Interval at which a leader checks partitions that have data to replicate or may need an ISR change. The check also
 /// sends followers the new high watermark, unless they have it already.

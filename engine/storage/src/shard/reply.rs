@@ -2,9 +2,10 @@
 
 use std::rc::Weak;
 
+use engine_runtime::io::local;
+
 use super::message::Reply;
 use super::purgatory::RequestKey;
-use crate::io::local;
 
 /// Delivers a shard's replies to the cores that sent the requests. Hides the messaging between cores from the shard.
 pub trait ReplyRouter {

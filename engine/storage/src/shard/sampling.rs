@@ -10,11 +10,12 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use engine_runtime::io::YieldBudget;
+
 use super::context::ShardContext;
 use super::partition::Partition;
 pub use super::sample::{LeaderOffsets, PartitionSample, Placement};
 use super::storage::LogStore;
-use crate::io::YieldBudget;
 use crate::log::PartitionId;
 use crate::log::partition::DirtyList;
 use crate::log::partition::lag::record_age;

@@ -23,23 +23,24 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_coordinator::fetching::watch::WatchList;
+use engine_coordinator::sharing::partition::{SharePartition, SharePartitionConfig};
+use engine_metadata::metadata::configs::resource_configs::{self, ResourceKind};
+use engine_metadata::metadata::dead_letters::DeadLetterQueue;
+use engine_metadata::metadata::features;
+use engine_runtime::io::Instant;
+use engine_runtime::io::local::Notify;
+use engine_runtime::limits::{MAX_SHARE_RANGES, SHARE_EVICTION_INTERVAL, SHARE_IDLE_TIMEOUT, SHARE_LOAD_RETRY_DELAY};
+use engine_runtime::memory::heap::{block_bytes, entry_bytes, node_bytes};
+use engine_runtime::memory::{Class, Reservation};
+use engine_runtime::stats::limits::Limit;
+use wire::protocol::ErrorCode;
+
 use self::dead_letters::{Attempts, Outbox};
 use super::context::ShardContext;
 use super::fetch::Fetcher;
 use super::message::PartitionId;
 use super::upcalls::{RequestRouter, Upcall};
-use crate::fetching::watch::WatchList;
-use crate::io::Instant;
-use crate::io::local::Notify;
-use crate::limits::{MAX_SHARE_RANGES, SHARE_EVICTION_INTERVAL, SHARE_IDLE_TIMEOUT, SHARE_LOAD_RETRY_DELAY};
-use crate::memory::heap::{block_bytes, entry_bytes, node_bytes};
-use crate::memory::{Class, Reservation};
-use crate::metadata::configs::resource_configs::{self, ResourceKind};
-use crate::metadata::dead_letters::DeadLetterQueue;
-use crate::metadata::features;
-use crate::protocol::ErrorCode;
-use crate::sharing::partition::{SharePartition, SharePartitionConfig};
-use crate::stats::limits::Limit;
 
 /// Granularity of lock expiry: an acquisition lock may last this much longer than configured.
 const LOCK_EXPIRY_GRANULARITY: Duration = Duration::from_millis(100);

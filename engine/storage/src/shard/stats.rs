@@ -6,9 +6,10 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use engine_runtime::stats::Unflushed;
+
 use super::context::ShardContext;
 use crate::log::PartitionId;
-use crate::stats::Unflushed;
 
 /// Records the number of acknowledged records that are not yet durable.
 pub(crate) struct ProduceStats {

@@ -24,19 +24,20 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use data_dirs::DataDirs;
+use dirty_logs::DirtyLogs;
+use engine_runtime::io::local::Notify;
+use engine_runtime::limits::SegmentDescriptors;
+use engine_runtime::memory::{Class as Memory, SpareMemory};
+use tails::Tails;
+
 use super::context::ShardContext;
-use crate::io::local::Notify;
-use crate::limits::SegmentDescriptors;
 use crate::log::maintenance::retention;
 use crate::log::partition::SharedLog;
 use crate::log::partition::open_files::OpenFileSlots;
 use crate::log::partition::reader::OpenSegments;
 use crate::log::producers::cache::ProducerMemory;
 use crate::log::segment::trash::Trash;
-use crate::memory::{Class as Memory, SpareMemory};
-use data_dirs::DataDirs;
-use dirty_logs::DirtyLogs;
-use tails::Tails;
 
 /// The disk that holds a shard's journal.
 pub struct JournalDisk {

@@ -14,21 +14,21 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::remote::RemotePointer;
+use engine_metadata::metadata::remote::{PointerChange, RemoteChange};
+use engine_runtime::io::Instant;
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::store::{ObjectStore, StoreError};
 use futures_lite::future::or;
+use wire::protocol::ErrorCode;
 
 use super::context::ShardContext;
 use super::message::AdoptionEffect;
 use super::node_events::NodeWarning;
-use crate::io::Instant;
-use crate::io::local::Notify;
-use crate::io::store::{ObjectStore, StoreError};
 use crate::log::PartitionId;
 use crate::log::maintenance::log_state::LogState;
 use crate::log::partition::remote::RemoteRange;
-use crate::metadata::MetadataImage;
-use crate::metadata::remote::RemotePointer;
-use crate::metadata::remote::{PointerChange, RemoteChange};
-use crate::protocol::ErrorCode;
 use crate::remote::catalog::{Catalog, Loaded};
 use crate::remote::client::StoreClient;
 use crate::remote::reader::{RemoteReader, StoreCheck};

@@ -6,11 +6,12 @@
 
 use std::rc::{Rc, Weak};
 
+use engine_metadata::metadata::MetadataImage;
+use engine_runtime::io::local;
+
 use super::message::{DiskReply, DiskRequest, Reply, Request};
 use super::partition::Partition;
-use crate::io::local;
 use crate::log::PartitionId;
-use crate::metadata::MetadataImage;
 
 /// Sends requests to shards of this broker and of other brokers.
 pub(crate) trait RequestRouter {

@@ -6,10 +6,11 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use engine_runtime::io::Instant;
+use wire::protocol::ErrorCode;
+
 use super::exchange::{Exchange, ResultAddress};
 use super::message::Produced;
-use crate::io::Instant;
-use crate::protocol::ErrorCode;
 
 /// The acknowledgement of one batch, ready to be sent.
 pub(crate) struct Waiter {

@@ -1,6 +1,6 @@
 //! Nodes that find each other through bootstrap servers (KIP-853).
 
-use engine::io::sim::{CrashKind, Faults};
+use engine_runtime::io::sim::{CrashKind, Faults};
 
 use super::Cluster;
 use crate::cluster::ms;
@@ -49,6 +49,6 @@ fn a_standalone_node_on_a_new_disk_joins_its_former_cluster() {
 #[test]
 #[should_panic(expected = "a cluster has formed")]
 fn planted_bootstrap_without_witnesses_is_found() {
-    engine::planted::plant(Some(engine::planted::Bug::BootstrapWithoutWitnesses));
+    engine_runtime::planted::plant(Some(engine_runtime::planted::Bug::BootstrapWithoutWitnesses));
     a_standalone_node_on_a_new_disk_joins_its_former_cluster();
 }

@@ -1,9 +1,9 @@
 //! Large requests, replies and failovers must not disturb heartbeats or Raft.
 
-use engine::controller::elections::ElectionType;
-use engine::link::field::Field;
-use engine::link::frame;
-use engine::version::Version;
+use engine_control::controller::elections::ElectionType;
+use engine_runtime::link::field::Field;
+use engine_runtime::link::frame;
+use engine_runtime::version::Version;
 
 use super::*;
 

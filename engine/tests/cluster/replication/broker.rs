@@ -5,15 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use engine::controller::brokers::Registration;
-use engine::controller::sessions::{Heartbeat, SessionTiming};
-use engine::io::Instant;
-use engine::link::frame::Sender;
-use engine::log::PartitionId;
-use engine::metadata::{MetadataImage, brokers};
-use engine::replication::lease::LeaderLease;
-use engine::replication::message::{Append, AppendError, AppendResponse, Message};
-use engine::replication::{BrokerIncarnation, Metadata, Replica, ReplicationTimeouts, Step};
+use engine_control::controller::brokers::Registration;
+use engine_control::controller::sessions::{Heartbeat, SessionTiming};
+use engine_metadata::metadata::{MetadataImage, brokers};
+use engine_runtime::io::Instant;
+use engine_runtime::link::frame::Sender;
+use engine_storage::log::PartitionId;
+use engine_storage::replication::lease::LeaderLease;
+use engine_storage::replication::message::{Append, AppendError, AppendResponse, Message};
+use engine_storage::replication::{BrokerIncarnation, Metadata, Replica, ReplicationTimeouts, Step};
 
 use super::checker::Checker;
 use super::disk::Disk;

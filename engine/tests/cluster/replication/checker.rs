@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::metadata::MetadataImage;
-use engine::metadata::partitions::PartitionState;
-use engine::replication::Replica;
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::partitions::PartitionState;
+use engine_storage::replication::Replica;
 
 use super::broker::Broker;
 use super::disk::Log;

@@ -1,8 +1,8 @@
 //! The state of a test broker that survives a restart.
 
-use engine::log::{CompactionBounds, LeaderEpochs};
-use engine::protocol::Uuid;
-use engine::replication::{LogView, StoredWatermark};
+use engine_storage::log::{CompactionBounds, LeaderEpochs};
+use engine_storage::replication::{LogView, StoredWatermark};
+use wire::protocol::Uuid;
 
 #[derive(Clone)]
 pub(super) struct Disk {

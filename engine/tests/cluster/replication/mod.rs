@@ -15,17 +15,17 @@ mod split;
 
 use std::time::Duration;
 
-use engine::controller::{ControllerReply, ControllerRequest, NewTopic};
-use engine::io::Instant;
-use engine::log::PartitionId;
-use engine::metadata::MetadataImage;
-use engine::metadata::partitions::PartitionState;
-
-use crate::cluster::ms;
 use broker::Broker;
 use checker::Checker;
+use engine_control::controller::{ControllerReply, ControllerRequest, NewTopic};
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::partitions::PartitionState;
+use engine_runtime::io::Instant;
+use engine_storage::log::PartitionId;
 use net::{CONTROLLER, Net};
 use quorum::Quorum;
+
+use crate::cluster::ms;
 
 const TOPIC: &str = "t";
 const TICK: Duration = Duration::from_millis(5);

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use engine::controller::elections::ElectionType;
-use engine::controller::{ConfigChange, ConfigResource, ControllerRequest};
-use engine::io::Instant;
+use engine_control::controller::elections::ElectionType;
+use engine_control::controller::{ConfigChange, ConfigResource, ControllerRequest};
+use engine_runtime::io::Instant;
 
 use super::disk::Disk;
 use super::net::CONTROLLER;

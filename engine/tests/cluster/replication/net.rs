@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use engine::controller::brokers::Registration;
-use engine::controller::sessions::Heartbeat;
-use engine::io::Instant;
-use engine::link::frame::Sender;
-use engine::log::PartitionId;
-use engine::metadata::partitions::IsrChange;
-use engine::metadata::{MetadataImage, random_id};
-use engine::protocol::Uuid;
-use engine::replication::message::Message;
+use engine_control::controller::brokers::Registration;
+use engine_control::controller::sessions::Heartbeat;
+use engine_metadata::metadata::partitions::IsrChange;
+use engine_metadata::metadata::{MetadataImage, random_id};
+use engine_runtime::io::Instant;
+use engine_runtime::link::frame::Sender;
+use engine_storage::log::PartitionId;
+use engine_storage::replication::message::Message;
+use wire::protocol::Uuid;
 
 use super::ms;
 use crate::rng::Rng;

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::controller::sessions::{Admission, SessionTiming, Sessions};
-use engine::controller::{Controller, ControllerReply, ControllerRequest, Decision, MetadataLimits};
-use engine::io::Instant;
-use engine::io::YieldBudget;
-use engine::metadata::records::encode_all;
-use engine::metadata::{MetadataImage, MetadataRecord, Settings};
+use engine_control::controller::sessions::{Admission, SessionTiming, Sessions};
+use engine_control::controller::{Controller, ControllerReply, ControllerRequest, Decision, MetadataLimits};
+use engine_metadata::metadata::records::encode_all;
+use engine_metadata::metadata::{MetadataImage, MetadataRecord, Settings};
+use engine_runtime::io::Instant;
+use engine_runtime::io::YieldBudget;
 use futures_lite::future::block_on;
 
 use super::net::{CONTROLLER, Content, Envelope, Net};

@@ -1,12 +1,12 @@
 //! Replication scenarios that random runs rarely reach, and tests of the failover time guarantees.
 
-use engine::controller::ControllerRequest;
-use engine::controller::brokers::{Fencing, Registration};
-use engine::controller::elections::ElectionType;
-use engine::metadata::brokers::{Broker, FenceReason};
-use engine::metadata::partitions::NO_LEADER;
-use engine::protocol::Uuid;
-use engine::replication::StoredWatermark;
+use engine_control::controller::ControllerRequest;
+use engine_control::controller::brokers::{Fencing, Registration};
+use engine_control::controller::elections::ElectionType;
+use engine_metadata::metadata::brokers::{Broker, FenceReason};
+use engine_metadata::metadata::partitions::NO_LEADER;
+use engine_storage::replication::StoredWatermark;
+use wire::protocol::Uuid;
 
 use super::broker::TIMEOUTS;
 use super::net::{CONTROLLER, Content};
@@ -388,7 +388,7 @@ fn planted_bugs_are_found() {
         ("unregistered", unregistered_broker_follows_no_leader),
     ];
     crate::cluster::assert_found(
-        &engine::planted::Bug::REPLICATION_BUGS,
+        &engine_runtime::planted::Bug::REPLICATION_BUGS,
         crate::cluster::seeds(200),
         super::nemesis::run_seed,
         &scenarios,

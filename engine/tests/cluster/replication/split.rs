@@ -1,10 +1,10 @@
 //! Scenarios in which something happens between two entries of one change (replication R25).
 
-use engine::controller::brokers::Fencing;
-use engine::controller::elections::ElectionType;
-use engine::controller::{ControllerReply, ControllerRequest};
-use engine::metadata::brokers::FenceReason;
-use engine::metadata::partitions::NO_LEADER;
+use engine_control::controller::brokers::Fencing;
+use engine_control::controller::elections::ElectionType;
+use engine_control::controller::{ControllerReply, ControllerRequest};
+use engine_metadata::metadata::brokers::FenceReason;
+use engine_metadata::metadata::partitions::NO_LEADER;
 
 use super::net::Content;
 use super::scenarios::FOREVER;

@@ -8,11 +8,11 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::io::{Instant, Stream};
-use engine::protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
-use engine::protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
-use engine::protocol::{ErrorCode, Str};
+use engine_runtime::io::{Instant, Stream};
 use rustls::ServerConnection;
+use wire::protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
+use wire::protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
+use wire::protocol::{ErrorCode, Str};
 
 use crate::apis::Api;
 use crate::broker::Broker;

@@ -4,8 +4,8 @@
 //! with the code. Invariant: the result depends only on the request, so it reveals nothing to an unauthenticated
 //! client.
 
-use engine::protocol::messages::*;
-use engine::protocol::{Decoder, ErrorCode, Request};
+use wire::protocol::messages::*;
+use wire::protocol::{Decoder, ErrorCode, Request};
 
 use crate::apis::Api;
 use crate::limits;

@@ -7,9 +7,9 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use engine::io::{BYTES_COPIED_PER_COST, Instant, YieldBudget};
-use engine::limits::MAX_OVERSIZED_TURN;
-use engine::memory;
+use engine_runtime::io::{BYTES_COPIED_PER_COST, Instant, YieldBudget};
+use engine_runtime::limits::MAX_OVERSIZED_TURN;
+use engine_runtime::memory;
 
 use super::new_clients::NewClientsTurn;
 use super::reader::request_memory_class;

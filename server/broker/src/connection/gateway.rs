@@ -4,10 +4,10 @@ use std::io;
 use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
-use engine::io::Stream;
-use engine::link::connection::{LINK_TIMEOUT, with_timeout};
-use engine::metadata::brokers::EndpointType;
 use engine::node::Accepted;
+use engine_metadata::metadata::brokers::EndpointType;
+use engine_runtime::io::Stream;
+use engine_runtime::link::connection::{LINK_TIMEOUT, with_timeout};
 
 use crate::broker::Broker;
 use crate::listener;

@@ -26,14 +26,14 @@ use std::time::Duration;
 
 use authentication::Authenticator;
 use bytes::Bytes;
-use engine::io::local::Notify;
-use engine::io::{Class, Instant, Stream, copy_out};
-use engine::memory::{self, Reservation};
 use engine::node::Origin;
-use engine::protocol::frame::{FrameError, PREFIX_BYTES};
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Class, Instant, Stream, copy_out};
+use engine_runtime::memory::{self, Reservation};
 pub use eviction::{evict_slow_readers, reap_connections};
 use futures_lite::future;
 use reader::{FrameReader, PartialRequest};
+use wire::protocol::frame::{FrameError, PREFIX_BYTES};
 
 use crate::broker::{Broker, connection_bytes};
 use crate::client::{Client, ClientState};
@@ -706,7 +706,7 @@ mod tests {
     #[test]
     fn queued_response_is_copied_once() {
         let (chunk, buffer) = shared(3, 100);
-        let (sender, receiver) = engine::io::local::oneshot();
+        let (sender, receiver) = engine_runtime::io::local::oneshot();
         let mut pending = PendingResponse::Task(receiver);
         assert_eq!(pending.copy_out(), 0, "the response is not ready yet");
         sender.send(Response { chunks: [chunk].into(), has_own_memory: false, ..Response::empty() });

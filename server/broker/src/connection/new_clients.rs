@@ -6,7 +6,7 @@
 //! holders have finished and new clients have had the memory for [`FREE_CHECKS`]. A request that no longer fits beside
 //! the new state is then rejected.
 
-use engine::limits::MAX_OVERSIZED_TURN;
+use engine_runtime::limits::MAX_OVERSIZED_TURN;
 
 use crate::limits::REAPER_INTERVAL;
 

@@ -9,11 +9,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use engine::io::Instant;
-use engine::limits::MAX_OVERSIZED_TURN;
-use engine::memory::{self, Permit, Reservation};
-use engine::protocol::frame::{PREFIX_BYTES, declared_size, next_frame};
+use engine_runtime::io::Instant;
+use engine_runtime::limits::MAX_OVERSIZED_TURN;
+use engine_runtime::memory::{self, Permit, Reservation};
 use futures_lite::future;
+use wire::protocol::frame::{PREFIX_BYTES, declared_size, next_frame};
 
 use super::{CloseReason, Connection, OversizedRequest};
 use crate::limits;

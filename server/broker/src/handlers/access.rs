@@ -1,12 +1,12 @@
 //! Authorization checks for request handlers. A handler calls [`authorize`] before it acts on a resource or reveals
 //! anything about it.
 
-use engine::coordinator::group::VisibleTopics;
-use engine::io::YieldBudget;
-use engine::metadata::acls::{ResourceType, Subject};
-use engine::metadata::image::MetadataImage;
-use engine::protocol::ErrorCode;
+use engine_coordinator::coordinator::group::VisibleTopics;
+use engine_metadata::metadata::acls::{ResourceType, Subject};
+use engine_metadata::metadata::image::MetadataImage;
+use engine_runtime::io::YieldBudget;
 use serde_json::json;
+use wire::protocol::ErrorCode;
 
 use crate::broker::Broker;
 use crate::request::RequestContext;

@@ -5,20 +5,20 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use engine::controller::acls::MAX_DELETED_BYTES;
-use engine::controller::{ControllerReply, ControllerRequest};
-use engine::io::YieldBudget;
-use engine::metadata::acls::{
+use engine_control::controller::acls::MAX_DELETED_BYTES;
+use engine_control::controller::{ControllerReply, ControllerRequest};
+use engine_metadata::metadata::acls::{
     AclBinding, AclFilter, AclRule, PatternFilter, PatternType, Permission, ResourcePattern, ResourceType,
 };
-use engine::protocol::messages::create_acls::{AclCreation, AclCreationResult, CreateAclsRequest, CreateAclsResponse};
-use engine::protocol::messages::delete_acls::{
+use engine_runtime::io::YieldBudget;
+use wire::protocol::messages::create_acls::{AclCreation, AclCreationResult, CreateAclsRequest, CreateAclsResponse};
+use wire::protocol::messages::delete_acls::{
     DeleteAclsFilterResult, DeleteAclsMatchingAcl, DeleteAclsRequest, DeleteAclsResponse,
 };
-use engine::protocol::messages::describe_acls::{
+use wire::protocol::messages::describe_acls::{
     AclDescription, DescribeAclsRequest, DescribeAclsResource, DescribeAclsResponse,
 };
-use engine::protocol::{ApiError, ErrorCode, Str};
+use wire::protocol::{ApiError, ErrorCode, Str};
 
 use super::error_fields;
 use crate::broker::Broker;

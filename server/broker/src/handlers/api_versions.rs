@@ -1,15 +1,15 @@
 //! The ApiVersions handler, and the handlers that reject SASL requests sent outside an authentication exchange.
 
-use engine::metadata::brokers::EndpointType;
-use engine::metadata::features::{self, CORELOG_VERSION, FEATURES, Feature};
-use engine::metadata::image::MetadataImage;
-use engine::protocol::messages::api_versions::{
+use engine_metadata::metadata::brokers::EndpointType;
+use engine_metadata::metadata::features::{self, CORELOG_VERSION, FEATURES, Feature};
+use engine_metadata::metadata::image::MetadataImage;
+use engine_runtime::version::Version;
+use wire::protocol::messages::api_versions::{
     ApiVersion, ApiVersionsRequest, ApiVersionsResponse, FinalizedFeatureKey, SupportedFeatureKey,
 };
-use engine::protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
-use engine::protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
-use engine::protocol::{ApiKey, ErrorCode, Str};
-use engine::version::Version;
+use wire::protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
+use wire::protocol::messages::sasl_handshake::{SaslHandshakeRequest, SaslHandshakeResponse};
+use wire::protocol::{ApiKey, ErrorCode, Str};
 
 use crate::apis::{self, Api};
 use crate::broker::Broker;

@@ -9,13 +9,13 @@
 use std::fmt::Display;
 use std::iter::once;
 
-use engine::controller::{ConfigResource, ControllerReply, ControllerRequest};
-use engine::coordinator::CoordinatorKind;
-use engine::metadata::acls::AclBinding;
-use engine::metadata::configs::broker_configs;
 use engine::node::coordinators::{self, Stopping};
-use engine::protocol::{ApiError, ErrorCode};
+use engine_control::controller::{ConfigResource, ControllerReply, ControllerRequest};
+use engine_coordinator::coordinator::CoordinatorKind;
+use engine_metadata::metadata::acls::AclBinding;
+use engine_metadata::metadata::configs::broker_configs;
 use serde_json::{Value, json};
+use wire::protocol::{ApiError, ErrorCode};
 
 use crate::apis::Api;
 use crate::broker::Broker;
@@ -285,7 +285,7 @@ fn errors(reply: &ControllerReply) -> Vec<ErrorCode> {
 
 #[cfg(test)]
 mod tests {
-    use engine::controller::ConfigChange;
+    use engine_control::controller::ConfigChange;
 
     use super::*;
     use crate::limits::AUDIT_TEXT_BYTES;

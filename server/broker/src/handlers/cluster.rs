@@ -4,27 +4,27 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use engine::controller::elections::{self, ElectionType, Reassignment};
-use engine::controller::features::FeatureUpdate;
-use engine::controller::{ControllerReply, ControllerRequest};
-use engine::io::YieldBudget;
-use engine::metadata::image::MetadataImage;
-use engine::protocol::messages::alter_partition_reassignments::{
+use engine_control::controller::elections::{self, ElectionType, Reassignment};
+use engine_control::controller::features::FeatureUpdate;
+use engine_control::controller::{ControllerReply, ControllerRequest};
+use engine_metadata::metadata::image::MetadataImage;
+use engine_runtime::io::YieldBudget;
+use wire::protocol::messages::alter_partition_reassignments::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, ReassignablePartitionResponse,
     ReassignableTopicResponse,
 };
-use engine::protocol::messages::elect_leaders::{
+use wire::protocol::messages::elect_leaders::{
     ElectLeadersRequest, ElectLeadersResponse, PartitionResult, ReplicaElectionResult,
 };
-use engine::protocol::messages::list_partition_reassignments::{
+use wire::protocol::messages::list_partition_reassignments::{
     ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse, OngoingPartitionReassignment,
     OngoingTopicReassignment,
 };
-use engine::protocol::messages::unregister_broker::{UnregisterBrokerRequest, UnregisterBrokerResponse};
-use engine::protocol::messages::update_features::{
+use wire::protocol::messages::unregister_broker::{UnregisterBrokerRequest, UnregisterBrokerResponse};
+use wire::protocol::messages::update_features::{
     UpdatableFeatureResult, UpdateFeaturesRequest, UpdateFeaturesResponse,
 };
-use engine::protocol::{ApiError, ErrorCode, Str};
+use wire::protocol::{ApiError, ErrorCode, Str};
 
 use super::{check_timeout, error_fields};
 use crate::broker::Broker;

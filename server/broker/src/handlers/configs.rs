@@ -3,23 +3,23 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use engine::controller::alter::MAX_EDITED_BYTES;
-use engine::controller::describe::{ConfigEntry, describe as describe_resource};
-use engine::controller::request::{ConfigChange, ConfigResource};
-use engine::controller::{ControllerReply, ControllerRequest};
-use engine::io::{BYTES_COPIED_PER_COST, YieldBudget};
-use engine::metadata::configs::broker_configs::listener_prefix;
-use engine::metadata::configs::{MAX_VALUE_BYTES, config_docs};
-use engine::metadata::image::MetadataImage;
-use engine::protocol::messages::describe_configs::{
+use engine_control::controller::alter::MAX_EDITED_BYTES;
+use engine_control::controller::describe::{ConfigEntry, describe as describe_resource};
+use engine_control::controller::request::{ConfigChange, ConfigResource};
+use engine_control::controller::{ControllerReply, ControllerRequest};
+use engine_metadata::metadata::configs::broker_configs::listener_prefix;
+use engine_metadata::metadata::configs::{MAX_VALUE_BYTES, config_docs};
+use engine_metadata::metadata::image::MetadataImage;
+use engine_runtime::io::{BYTES_COPIED_PER_COST, YieldBudget};
+use wire::protocol::messages::describe_configs::{
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult, DescribeConfigsResponse,
     DescribeConfigsResult, DescribeConfigsSynonym,
 };
-use engine::protocol::messages::list_config_resources::{
+use wire::protocol::messages::list_config_resources::{
     ConfigResource as ListedResource, ListConfigResourcesRequest, ListConfigResourcesResponse,
 };
-use engine::protocol::messages::{alter_configs, incremental_alter_configs};
-use engine::protocol::{ApiError, ErrorCode, Shared, Str};
+use wire::protocol::messages::{alter_configs, incremental_alter_configs};
+use wire::protocol::{ApiError, ErrorCode, Shared, Str};
 
 use super::error_fields;
 use super::loggers::{self, DELETE};

@@ -2,16 +2,16 @@
 
 use std::rc::Rc;
 
-use engine::coordinator::Reply;
-use engine::coordinator::group::{GroupReply, GroupRequest};
-use engine::metadata::features;
-use engine::protocol::messages::consumer_group_describe::{
+use engine_coordinator::coordinator::Reply;
+use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
+use engine_metadata::metadata::features;
+use wire::protocol::messages::consumer_group_describe::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribedGroup,
 };
-use engine::protocol::messages::consumer_group_heartbeat::{
+use wire::protocol::messages::consumer_group_heartbeat::{
     ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
 };
-use engine::protocol::{ErrorCode, IntoStatic, Shared};
+use wire::protocol::{ErrorCode, IntoStatic, Shared};
 
 use super::groups::{GroupDescription, authorize_and_send, client, describe_each_group, rejection_code};
 use crate::broker::Broker;
@@ -61,7 +61,7 @@ pub async fn heartbeat(broker: &Rc<Broker>, context: &RequestContext) -> Result<
 /// Returns a random UUID in Kafka's string format.
 fn random_id(broker: &Broker) -> String {
     let bits = u128::from(broker.io().random_u64()) << 64 | u128::from(broker.io().random_u64());
-    engine::protocol::Uuid(bits.to_be_bytes()).to_string()
+    wire::protocol::Uuid(bits.to_be_bytes()).to_string()
 }
 
 impl GroupDescription for DescribedGroup<'_> {}

@@ -5,12 +5,12 @@
 
 use std::rc::Rc;
 
-use engine::coordinator::CoordinatorKind;
-use engine::coordinator::share_state::SharePartitionKey;
-use engine::io::YieldBudget;
 use engine::node;
-use engine::protocol::messages::find_coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
-use engine::protocol::{ErrorCode, Str};
+use engine_coordinator::coordinator::CoordinatorKind;
+use engine_coordinator::coordinator::share_state::SharePartitionKey;
+use engine_runtime::io::YieldBudget;
+use wire::protocol::messages::find_coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
+use wire::protocol::{ErrorCode, Str};
 
 use crate::broker::Broker;
 use crate::handlers::access::authorize;

@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use engine::controller::scram::{SaltedPassword, ScramAlteration};
-use engine::controller::{ControllerReply, ControllerRequest};
-use engine::protocol::messages::alter_user_scram_credentials::{
+use engine_control::controller::scram::{SaltedPassword, ScramAlteration};
+use engine_control::controller::{ControllerReply, ControllerRequest};
+use wire::protocol::messages::alter_user_scram_credentials::{
     AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, AlterUserScramCredentialsResult,
 };
-use engine::protocol::messages::describe_user_scram_credentials::{
+use wire::protocol::messages::describe_user_scram_credentials::{
     CredentialInfo, DescribeUserScramCredentialsRequest, DescribeUserScramCredentialsResponse,
     DescribeUserScramCredentialsResult,
 };
-use engine::protocol::{ApiError, ErrorCode, Str};
+use wire::protocol::{ApiError, ErrorCode, Str};
 
 use super::error_fields;
 use crate::broker::Broker;

@@ -2,9 +2,9 @@
 
 use std::rc::Rc;
 
-use engine::protocol::messages::corelog_diagnostics::{CorelogDiagnosticsRequest, CorelogDiagnosticsResponse};
-use engine::protocol::{ApiError, ErrorCode};
 use serde::{Deserialize, Serialize};
+use wire::protocol::messages::corelog_diagnostics::{CorelogDiagnosticsRequest, CorelogDiagnosticsResponse};
+use wire::protocol::{ApiError, ErrorCode};
 
 use super::cluster::authorize_cluster;
 use super::{error_fields, json_body};
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn the_json_matches_the_golden_file() {
-        engine::link::golden::JsonSamples::default()
+        engine_runtime::link::golden::JsonSamples::default()
             .with::<DiagnosticsRequest>("the requests")
             .check("api-diagnostics");
     }

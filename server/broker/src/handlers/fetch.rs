@@ -13,23 +13,23 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine::controller::topics::MAX_NAME_BYTES;
-use engine::fetching::subscription::Routing;
-use engine::fetching::watch::Slot;
-use engine::fetching::{
+use engine::node::fetch_sessions;
+use engine_control::controller::topics::MAX_NAME_BYTES;
+use engine_coordinator::fetching::subscription::Routing;
+use engine_coordinator::fetching::watch::Slot;
+use engine_coordinator::fetching::{
     self as fetch_session, Fetch, FetchEntry, FetchParams, FetchResultSummary, FetchSessionRequest, Finished,
     NO_SESSION, PartitionKey, PartitionOffsets, ReadMode, TopicKey,
 };
-use engine::io::{Instant, YieldBudget};
-use engine::metadata::image::{LocalImage, MetadataImage};
-use engine::node::fetch_sessions;
-use engine::protocol::messages::fetch::{
+use engine_metadata::metadata::image::{LocalImage, MetadataImage};
+use engine_runtime::io::{Instant, YieldBudget};
+use engine_storage::shard::message::{PartitionId, Read, ReadFrom, ReadPart, ReadPositions, Reply, Request, Watcher};
+use wire::protocol::messages::fetch::{
     AbortedTransaction, EpochEndOffset, FetchRequest, FetchResponse, FetchableTopicResponse, LeaderIdAndEpoch,
     PartitionData,
 };
-use engine::protocol::{ErrorCode, Records, Str, Uuid};
-use engine::record::batches;
-use engine::shard::message::{PartitionId, Read, ReadFrom, ReadPart, ReadPositions, Reply, Request, Watcher};
+use wire::protocol::{ErrorCode, Records, Str, Uuid};
+use wire::record::batches;
 
 use super::records::{RecordMemory, prepare_remote_reads, wait_for_change};
 use super::route::{self, FanOut, LeaderHints, ShardParts};
@@ -729,8 +729,9 @@ fn keep_whole_batches(records: &mut Vec<Bytes>, limit: usize, keep_first: bool) 
 
 #[cfg(test)]
 mod tests {
+    use wire::record::BatchBuilder;
+
     use super::*;
-    use engine::record::BatchBuilder;
 
     fn batch(value_bytes: usize) -> Bytes {
         let mut builder = BatchBuilder::new();

@@ -7,25 +7,25 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 
-use engine::coordinator::group::{GroupReply, GroupRequest};
-use engine::coordinator::{CoordinatorKind, Reply, Request};
-use engine::io::YieldBudget;
-use engine::metadata::image::MetadataImage;
 use engine::node::coordinators;
-use engine::protocol::messages::offset_commit::{
+use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
+use engine_coordinator::coordinator::{CoordinatorKind, Reply, Request};
+use engine_metadata::metadata::image::MetadataImage;
+use engine_runtime::io::YieldBudget;
+use wire::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponse,
     OffsetCommitResponsePartition, OffsetCommitResponseTopic,
 };
-use engine::protocol::messages::offset_delete::{
+use wire::protocol::messages::offset_delete::{
     OffsetDeleteRequest, OffsetDeleteRequestTopic, OffsetDeleteResponse, OffsetDeleteResponsePartition,
     OffsetDeleteResponseTopic,
 };
-use engine::protocol::messages::offset_fetch::{
+use wire::protocol::messages::offset_fetch::{
     OffsetFetchRequest, OffsetFetchRequestGroup, OffsetFetchRequestTopic, OffsetFetchRequestTopics,
     OffsetFetchResponse, OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
     OffsetFetchResponseTopic, OffsetFetchResponseTopics,
 };
-use engine::protocol::{ErrorCode, IntoStatic};
+use wire::protocol::{ErrorCode, IntoStatic};
 
 use super::groups::{authorize_and_send, rejection_code};
 use super::route;

@@ -7,20 +7,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine::coordinator::group::share::offsets::StateDeletion;
-use engine::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
-use engine::coordinator::group::{Client, GroupReply, GroupRequest};
-use engine::coordinator::{self, CoordinatorKind};
-use engine::io::YieldBudget;
 use engine::node;
-use engine::protocol::messages::delete_groups::{DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse};
-use engine::protocol::messages::describe_groups::{DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup};
-use engine::protocol::messages::heartbeat::{HeartbeatRequest, HeartbeatResponse};
-use engine::protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
-use engine::protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse, MemberIdentity};
-use engine::protocol::messages::list_groups::{ListGroupsRequest, ListGroupsResponse};
-use engine::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
-use engine::protocol::{ErrorCode, IntoStatic};
+use engine_coordinator::coordinator::group::share::offsets::StateDeletion;
+use engine_coordinator::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
+use engine_coordinator::coordinator::group::{Client, GroupReply, GroupRequest};
+use engine_coordinator::coordinator::{self, CoordinatorKind};
+use engine_runtime::io::YieldBudget;
+use wire::protocol::messages::delete_groups::{DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse};
+use wire::protocol::messages::describe_groups::{DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup};
+use wire::protocol::messages::heartbeat::{HeartbeatRequest, HeartbeatResponse};
+use wire::protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
+use wire::protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse, MemberIdentity};
+use wire::protocol::messages::list_groups::{ListGroupsRequest, ListGroupsResponse};
+use wire::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
+use wire::protocol::{ErrorCode, IntoStatic};
 
 use crate::broker::Broker;
 use crate::handlers::access::{allows, authorize, authorized_operations};
@@ -359,7 +359,7 @@ pub(super) async fn for_each_group<'k, T>(
 /// If the request is malformed or the node is shutting down.
 pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: ListGroupsRequest<'_> = context.decode()?;
-    let names = |filter: &[engine::protocol::Str<'_>]| {
+    let names = |filter: &[wire::protocol::Str<'_>]| {
         Arc::new(filter.iter().map(|name| name.to_ascii_lowercase()).collect::<BTreeSet<String>>())
     };
     let (states, types) = (names(&request.states_filter), names(&request.types_filter));

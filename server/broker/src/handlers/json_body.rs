@@ -1,7 +1,7 @@
 //! Decodes the JSON bodies of Corelog's own APIs. Each function needs a limit.
 
-use engine::protocol::{ApiError, ErrorCode};
 use serde::de::DeserializeOwned;
+use wire::protocol::{ApiError, ErrorCode};
 
 use crate::broker::Broker;
 use crate::limits::MAX_SMALL_BODY_BYTES;

@@ -3,10 +3,10 @@
 use std::rc::Rc;
 
 use engine::node::group_lag::{self, LagRequest, LagResponse, MAX_BODY_BYTES, MAX_GROUPS, MAX_OFFSETS};
-use engine::protocol::messages::corelog_lag::{CorelogLagRequest, CorelogLagResponse};
-use engine::protocol::{ApiError, ErrorCode};
-use engine::shard::message::{LagOrigin, Request};
-use engine::stats::groups::LagChange;
+use engine_runtime::stats::groups::LagChange;
+use engine_storage::shard::message::{LagOrigin, Request};
+use wire::protocol::messages::corelog_lag::{CorelogLagRequest, CorelogLagResponse};
+use wire::protocol::{ApiError, ErrorCode};
 
 use super::route::{self, FanOut, results};
 use super::{error_fields, json_body, response_permit};

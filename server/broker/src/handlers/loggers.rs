@@ -2,11 +2,11 @@
 //!
 //! The levels belong to the process and are not stored in the metadata. A restart or SIGHUP resets them.
 
-use engine::controller::describe::{ConfigEntry, check_logger_broker};
-use engine::controller::request::ConfigChange;
-use engine::metadata::configs::ConfigType;
-use engine::metadata::configs::broker_configs::ConfigSource;
-use engine::protocol::{ApiError, ErrorCode};
+use engine_control::controller::describe::{ConfigEntry, check_logger_broker};
+use engine_control::controller::request::ConfigChange;
+use engine_metadata::metadata::configs::ConfigType;
+use engine_metadata::metadata::configs::broker_configs::ConfigSource;
+use wire::protocol::{ApiError, ErrorCode};
 
 use crate::broker::Broker;
 use crate::handlers::changes;

@@ -7,21 +7,21 @@ use std::fmt;
 use std::path::PathBuf;
 use std::rc::Rc;
 
-use engine::io::YieldBudget;
-use engine::metadata::is_internal;
-use engine::protocol::messages::alter_replica_log_dirs::{
+use engine_metadata::metadata::is_internal;
+use engine_runtime::io::YieldBudget;
+use engine_storage::shard::message::{DeleteRecords, DeletedRecords, LogCopy, LogSize, PartitionId, Reply, Request};
+use wire::protocol::messages::alter_replica_log_dirs::{
     AlterReplicaLogDirPartitionResult, AlterReplicaLogDirTopicResult, AlterReplicaLogDirsRequest,
     AlterReplicaLogDirsResponse,
 };
-use engine::protocol::messages::delete_records::{
+use wire::protocol::messages::delete_records::{
     DeleteRecordsPartitionResult, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopicResult,
 };
-use engine::protocol::messages::describe_log_dirs::{
+use wire::protocol::messages::describe_log_dirs::{
     DescribeLogDirsPartition, DescribeLogDirsRequest, DescribeLogDirsResponse, DescribeLogDirsResult,
     DescribeLogDirsTopic,
 };
-use engine::protocol::{ErrorCode, Str};
-use engine::shard::message::{DeleteRecords, DeletedRecords, LogCopy, LogSize, PartitionId, Reply, Request};
+use wire::protocol::{ErrorCode, Str};
 
 use super::flush_deadline;
 use super::route::{self, FanOut, results};

@@ -3,26 +3,26 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use engine::controller::request::NewTopic;
-use engine::controller::{ControllerReply, ControllerRequest, topics as topic_rules};
-use engine::coordinator::CoordinatorKind;
-use engine::io::YieldBudget;
-use engine::metadata::brokers::{Endpoint, EndpointType};
-use engine::metadata::image::{MetadataImage, Topic};
-use engine::metadata::is_internal;
-use engine::metadata::partitions::{NO_LEADER, PartitionState};
-use engine::protocol::messages::describe_cluster::{
+use engine_control::controller::request::NewTopic;
+use engine_control::controller::{ControllerReply, ControllerRequest, topics as topic_rules};
+use engine_coordinator::coordinator::CoordinatorKind;
+use engine_metadata::metadata::brokers::{Endpoint, EndpointType};
+use engine_metadata::metadata::image::{MetadataImage, Topic};
+use engine_metadata::metadata::is_internal;
+use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
+use engine_runtime::io::YieldBudget;
+use wire::protocol::messages::describe_cluster::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,
 };
-use engine::protocol::messages::describe_topic_partitions::{
+use wire::protocol::messages::describe_topic_partitions::{
     DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse, DescribeTopicPartitionsResponsePartition,
     DescribeTopicPartitionsResponseTopic, ResponseCursor,
 };
-use engine::protocol::messages::metadata::{
+use wire::protocol::messages::metadata::{
     MetadataRequest, MetadataRequestTopic, MetadataResponse, MetadataResponseBroker, MetadataResponsePartition,
     MetadataResponseTopic,
 };
-use engine::protocol::{ApiError, ErrorCode, Str, Uuid};
+use wire::protocol::{ApiError, ErrorCode, Str, Uuid};
 
 use super::cluster::authorize_cluster;
 use super::topics::{MutationQuota, creation_bytes};

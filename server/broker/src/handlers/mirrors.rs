@@ -4,8 +4,8 @@ use std::rc::Rc;
 
 use engine::mirror::admin;
 use engine::mirror::api::MirrorRequest;
-use engine::protocol::ApiError;
-use engine::protocol::messages::corelog_mirrors::{CorelogMirrorsRequest, CorelogMirrorsResponse};
+use wire::protocol::ApiError;
+use wire::protocol::messages::corelog_mirrors::{CorelogMirrorsRequest, CorelogMirrorsResponse};
 
 use super::cluster::authorize_cluster;
 use super::{error_fields, json_body};

@@ -46,9 +46,9 @@ pub mod verification;
 
 use std::time::Duration;
 
-use engine::io::Instant;
-use engine::memory::{Class as Memory, Reservation};
-use engine::protocol::{ApiError, ErrorCode, Str};
+use engine_runtime::io::Instant;
+use engine_runtime::memory::{Class as Memory, Reservation};
+use wire::protocol::{ApiError, ErrorCode, Str};
 
 use crate::broker::Broker;
 use crate::limits;

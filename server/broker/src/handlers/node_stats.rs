@@ -3,10 +3,10 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::io::{BYTES_PER_COST, YieldBudget};
-use engine::memory::Class as Memory;
-use engine::protocol::ApiError;
-use engine::protocol::messages::corelog_node_stats::{CorelogNodeStatsRequest, CorelogNodeStatsResponse};
+use engine_runtime::io::{BYTES_PER_COST, YieldBudget};
+use engine_runtime::memory::Class as Memory;
+use wire::protocol::ApiError;
+use wire::protocol::messages::corelog_node_stats::{CorelogNodeStatsRequest, CorelogNodeStatsResponse};
 
 use super::cluster::authorize_cluster;
 use super::{error_fields, json_body};

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::io::YieldBudget;
-use engine::protocol::ErrorCode;
-use engine::protocol::messages::list_offsets::{
+use engine_runtime::io::YieldBudget;
+use engine_storage::shard::message::{EpochEnd, EpochEndResult, ListOffset, ListedOffset, Request};
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::list_offsets::{
     ListOffsetsPartitionResponse, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopicResponse,
 };
-use engine::protocol::messages::offset_for_leader_epoch::{
+use wire::protocol::messages::offset_for_leader_epoch::{
     EpochEndOffset, OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, OffsetForLeaderTopicResult,
 };
-use engine::shard::message::{EpochEnd, EpochEndResult, ListOffset, ListedOffset, Request};
 
 use super::response_permit;
 use super::route::{self, FanOut, results};

@@ -2,9 +2,9 @@
 
 use std::rc::Rc;
 
-use engine::controller::operations::api::{MAX_REQUEST_BYTES, OperationsRequest};
-use engine::protocol::ApiError;
-use engine::protocol::messages::corelog_operations::{CorelogOperationsRequest, CorelogOperationsResponse};
+use engine_control::controller::operations::api::{MAX_REQUEST_BYTES, OperationsRequest};
+use wire::protocol::ApiError;
+use wire::protocol::messages::corelog_operations::{CorelogOperationsRequest, CorelogOperationsResponse};
 
 use super::cluster::authorize_cluster;
 use super::{error_fields, json_body};

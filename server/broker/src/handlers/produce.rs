@@ -15,20 +15,20 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine::coordinator::Producer;
-use engine::io::YieldBudget;
-use engine::io::local::{Notify, poll_now};
-use engine::metadata::image::{LocalImage, Topic};
-use engine::metadata::is_internal;
-use engine::protocol::messages::produce::{
+use engine_coordinator::coordinator::Producer;
+use engine_metadata::metadata::image::{LocalImage, Topic};
+use engine_metadata::metadata::is_internal;
+use engine_runtime::io::YieldBudget;
+use engine_runtime::io::local::{Notify, poll_now};
+use engine_storage::shard::exchange::PendingProduce;
+use engine_storage::shard::message::{PartitionId, Parts, Produce, ProducePart, Produced};
+use wire::protocol::messages::produce::{
     BatchIndexAndErrorMessage, LeaderIdAndEpoch, PartitionProduceResponse, ProduceRequest, ProduceResponse,
     TopicProduceData, TopicProduceResponse,
 };
-use engine::protocol::{Decoder, ErrorCode, InlineVec, Message, Records, Str, Uuid};
-use engine::record::validate::RecordError;
-use engine::record::{BatchView, batches};
-use engine::shard::exchange::PendingProduce;
-use engine::shard::message::{PartitionId, Parts, Produce, ProducePart, Produced};
+use wire::protocol::{Decoder, ErrorCode, InlineVec, Message, Records, Str, Uuid};
+use wire::record::validate::RecordError;
+use wire::record::{BatchView, batches};
 
 use super::flush_deadline;
 use super::route::{self, LeaderHints};

@@ -6,12 +6,12 @@
 use std::ops::Range;
 use std::rc::Rc;
 
-use engine::controller::{ControllerReply, ControllerRequest};
-use engine::coordinator::Producer;
-use engine::coordinator::transaction::{TransactionReply, TransactionRequest};
-use engine::metadata::remote::RESTORE_PRODUCER_ID_GAP;
-use engine::protocol::ErrorCode;
-use engine::protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
+use engine_control::controller::{ControllerReply, ControllerRequest};
+use engine_coordinator::coordinator::Producer;
+use engine_coordinator::coordinator::transaction::{TransactionReply, TransactionRequest};
+use engine_metadata::metadata::remote::RESTORE_PRODUCER_ID_GAP;
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
 
 use super::verification;
 use crate::broker::Broker;

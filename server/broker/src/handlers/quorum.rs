@@ -3,18 +3,18 @@
 
 use std::rc::Rc;
 
-use engine::controller::voters::{NodeState, QuorumState};
-use engine::controller::{ControllerReply, ControllerRequest};
-use engine::metadata::MetadataImage;
-use engine::metadata::brokers::{CLUSTER_LISTENER, Endpoint, Voter, address};
-use engine::protocol::messages::add_raft_voter::{AddRaftVoterRequest, AddRaftVoterResponse};
-use engine::protocol::messages::describe_quorum::{
+use engine_control::controller::voters::{NodeState, QuorumState};
+use engine_control::controller::{ControllerReply, ControllerRequest};
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::brokers::{CLUSTER_LISTENER, Endpoint, Voter, address};
+use wire::protocol::messages::add_raft_voter::{AddRaftVoterRequest, AddRaftVoterResponse};
+use wire::protocol::messages::describe_quorum::{
     DescribeQuorumRequest, DescribeQuorumResponse, Listener, Node, ReplicaState, ResponsePartitionData,
     ResponseTopicData,
 };
-use engine::protocol::messages::remove_raft_voter::{RemoveRaftVoterRequest, RemoveRaftVoterResponse};
-use engine::protocol::messages::unregister_controller::{UnregisterControllerRequest, UnregisterControllerResponse};
-use engine::protocol::{ApiError, ErrorCode, Str, Uuid};
+use wire::protocol::messages::remove_raft_voter::{RemoveRaftVoterRequest, RemoveRaftVoterResponse};
+use wire::protocol::messages::unregister_controller::{UnregisterControllerRequest, UnregisterControllerResponse};
+use wire::protocol::{ApiError, ErrorCode, Str, Uuid};
 
 use super::cluster::{authorize_cluster, submit_change};
 use super::error_fields;

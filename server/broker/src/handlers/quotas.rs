@@ -2,17 +2,17 @@
 
 use std::rc::Rc;
 
-use engine::controller::quotas::QuotaAlteration;
-use engine::controller::{ControllerReply, ControllerRequest};
-use engine::io::YieldBudget;
-use engine::metadata::quotas;
-use engine::protocol::messages::alter_client_quotas::{
+use engine_control::controller::quotas::QuotaAlteration;
+use engine_control::controller::{ControllerReply, ControllerRequest};
+use engine_metadata::metadata::quotas;
+use engine_runtime::io::YieldBudget;
+use wire::protocol::messages::alter_client_quotas::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, RequestEntryData, ResponseEntityData, ResponseEntryData,
 };
-use engine::protocol::messages::describe_client_quotas::{
+use wire::protocol::messages::describe_client_quotas::{
     DescribeClientQuotasRequest, DescribeClientQuotasResponse, EntityData, EntryData, ValueData,
 };
-use engine::protocol::{ApiError, Str};
+use wire::protocol::{ApiError, Str};
 
 use super::error_fields;
 use crate::broker::Broker;

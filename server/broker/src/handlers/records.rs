@@ -8,10 +8,10 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::Poll;
 
-use engine::fetching::watch::Marks;
-use engine::io::Instant;
-use engine::memory::{Class, MemoryBudget, Reservation};
-use engine::shard::message::{PartitionId, ReadPositions, Request};
+use engine_coordinator::fetching::watch::Marks;
+use engine_runtime::io::Instant;
+use engine_runtime::memory::{Class, MemoryBudget, Reservation};
+use engine_storage::shard::message::{PartitionId, ReadPositions, Request};
 use futures_lite::future;
 
 use super::route::ShardParts;
@@ -175,8 +175,9 @@ impl RecordMemory {
 
 #[cfg(test)]
 mod tests {
+    use engine_runtime::limits::MIN_MEMORY_PER_CORE;
+
     use super::*;
-    use engine::limits::MIN_MEMORY_PER_CORE;
 
     fn waited(memory: &mut RecordMemory) -> bool {
         future::block_on(memory.wait(std::future::ready(())))

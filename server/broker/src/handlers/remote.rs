@@ -2,10 +2,10 @@
 
 use std::rc::Rc;
 
-use engine::metadata::acls::ResourceType;
 use engine::node::remote_admin::{Caller, RemoteRequest};
-use engine::protocol::ApiError;
-use engine::protocol::messages::corelog_remote_storage::{CorelogRemoteStorageRequest, CorelogRemoteStorageResponse};
+use engine_metadata::metadata::acls::ResourceType;
+use wire::protocol::ApiError;
+use wire::protocol::messages::corelog_remote_storage::{CorelogRemoteStorageRequest, CorelogRemoteStorageResponse};
 
 use super::cluster::authorize_cluster;
 use super::{error_fields, json_body};

@@ -2,11 +2,11 @@
 //!
 //! Invariant: the partitions sent to one shard keep their request order.
 
-use engine::metadata::image::{MetadataImage, Topic};
-use engine::metadata::partitions::PartitionState;
-use engine::protocol::messages::{fetch, produce, share_acknowledge, share_fetch};
-use engine::protocol::{ErrorCode, Str, Uuid};
-use engine::shard::message::{PartitionId, Reply, Request};
+use engine_metadata::metadata::image::{MetadataImage, Topic};
+use engine_metadata::metadata::partitions::PartitionState;
+use engine_storage::shard::message::{PartitionId, Reply, Request};
+use wire::protocol::messages::{fetch, produce, share_acknowledge, share_fetch};
+use wire::protocol::{ErrorCode, Str, Uuid};
 
 use crate::broker::Broker;
 use crate::request::ConnectionError;
@@ -101,7 +101,7 @@ pub struct ShardParts<T> {
 macro_rules! results {
     ($kind:ident) => {
         |reply| match reply {
-            engine::shard::message::Reply::$kind(results) => results,
+            engine_storage::shard::message::Reply::$kind(results) => results,
             other => unreachable!("the shard's reply does not match the request type: {other:?}"),
         }
     };

@@ -4,8 +4,8 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use engine::node::schema_log::{self, LogReply, LogRequest};
-use engine::protocol::ApiError;
-use engine::protocol::messages::corelog_schemas::{CorelogSchemasRequest, CorelogSchemasResponse};
+use wire::protocol::ApiError;
+use wire::protocol::messages::corelog_schemas::{CorelogSchemasRequest, CorelogSchemasResponse};
 
 use super::cluster::authorize_cluster;
 use super::{changes, error_fields, json_body};

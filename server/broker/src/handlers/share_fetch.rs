@@ -9,32 +9,32 @@
 //! Invariant: a member's acquired records are released when its session ends, whether by a final request or by a
 //! disconnect.
 //!
-//! [`ShareSessions`]: engine::sharing::session::ShareSessions
+//! [`ShareSessions`]: engine_coordinator::sharing::session::ShareSessions
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use bytes::Bytes;
-use engine::fetching::subscription::Routing;
-use engine::fetching::watch::Slot;
-use engine::io::local::Receiver;
-use engine::io::{Instant, YieldBudget};
-use engine::metadata::configs::resource_configs::{self, ResourceKind};
-use engine::metadata::image::{LocalImage, MetadataImage};
-use engine::protocol::messages::share_acknowledge::{
-    self, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareAcknowledgeTopicResponse,
+use engine_coordinator::fetching::subscription::Routing;
+use engine_coordinator::fetching::watch::Slot;
+use engine_coordinator::sharing::session::{
+    FINAL_EPOCH, Key, SessionKey, ShareFetch, ShareFetchAction, ShareResultSummary, ShareSessionRequest, ShareWatches,
 };
-use engine::protocol::messages::share_fetch::{
-    self, AcquiredRecords, ShareFetchRequest, ShareFetchResponse, ShareFetchableTopicResponse,
-};
-use engine::protocol::{Decoder, ErrorCode, Records, Str, Uuid};
-use engine::shard::message::{
+use engine_metadata::metadata::configs::resource_configs::{self, ResourceKind};
+use engine_metadata::metadata::image::{LocalImage, MetadataImage};
+use engine_runtime::io::local::Receiver;
+use engine_runtime::io::{Instant, YieldBudget};
+use engine_storage::shard::message::{
     Acknowledgement, AcquireMode, PartitionId, RENEW, ReadPositions, Reply, Request, ShareAcknowledge, ShareAcquire,
     ShareAcquired, ShareObservation, SharePartitionIds, ShareRejection, Span, Watcher,
 };
-use engine::sharing::session::{
-    FINAL_EPOCH, Key, SessionKey, ShareFetch, ShareFetchAction, ShareResultSummary, ShareSessionRequest, ShareWatches,
+use wire::protocol::messages::share_acknowledge::{
+    self, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareAcknowledgeTopicResponse,
 };
+use wire::protocol::messages::share_fetch::{
+    self, AcquiredRecords, ShareFetchRequest, ShareFetchResponse, ShareFetchableTopicResponse,
+};
+use wire::protocol::{Decoder, ErrorCode, Records, Str, Uuid};
 
 use super::records::{RecordMemory, prepare_remote_reads, wait_for_change};
 use super::route::{self, FanOut, LeaderHints, ShardParts};

@@ -5,19 +5,19 @@
 
 use std::rc::Rc;
 
-use engine::controller::{ControllerRequest, NewTopic};
-use engine::coordinator::CoordinatorKind;
-use engine::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
-use engine::coordinator::group::{GroupReply, GroupRequest};
-use engine::coordinator::ids::check_group_id;
-use engine::io::Class;
-use engine::metadata::dead_letters::{self, DeadLetterQueue};
 use engine::node;
-use engine::protocol::messages::share_group_describe::{
+use engine_control::controller::{ControllerRequest, NewTopic};
+use engine_coordinator::coordinator::CoordinatorKind;
+use engine_coordinator::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
+use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
+use engine_coordinator::coordinator::ids::check_group_id;
+use engine_metadata::metadata::dead_letters::{self, DeadLetterQueue};
+use engine_runtime::io::Class;
+use wire::protocol::messages::share_group_describe::{
     DescribedGroup, ShareGroupDescribeRequest, ShareGroupDescribeResponse,
 };
-use engine::protocol::messages::share_group_heartbeat::{ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
-use engine::protocol::{ErrorCode, IntoStatic};
+use wire::protocol::messages::share_group_heartbeat::{ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
+use wire::protocol::{ErrorCode, IntoStatic};
 
 use super::groups::{GroupDescription, client, describe_each_group};
 use crate::broker::Broker;

@@ -10,27 +10,27 @@ use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine::coordinator::CoordinatorKind;
-use engine::coordinator::group::GroupError;
-use engine::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
-use engine::coordinator::share_state::SharePartitionKey;
-use engine::io::YieldBudget;
-use engine::metadata::image::MetadataImage;
 use engine::node;
 use engine::node::share_groups::SharePosition;
-use engine::protocol::messages::alter_share_group_offsets::{
+use engine_coordinator::coordinator::CoordinatorKind;
+use engine_coordinator::coordinator::group::GroupError;
+use engine_coordinator::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
+use engine_coordinator::coordinator::share_state::SharePartitionKey;
+use engine_metadata::metadata::image::MetadataImage;
+use engine_runtime::io::YieldBudget;
+use wire::protocol::messages::alter_share_group_offsets::{
     AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsRequestTopic, AlterShareGroupOffsetsResponse,
     AlterShareGroupOffsetsResponsePartition, AlterShareGroupOffsetsResponseTopic,
 };
-use engine::protocol::messages::delete_share_group_offsets::{
+use wire::protocol::messages::delete_share_group_offsets::{
     DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsResponse, DeleteShareGroupOffsetsResponseTopic,
 };
-use engine::protocol::messages::describe_share_group_offsets::{
+use wire::protocol::messages::describe_share_group_offsets::{
     DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup, DescribeShareGroupOffsetsResponse,
     DescribeShareGroupOffsetsResponseGroup, DescribeShareGroupOffsetsResponsePartition,
     DescribeShareGroupOffsetsResponseTopic,
 };
-use engine::protocol::{ErrorCode, IntoStatic, Str, Uuid};
+use wire::protocol::{ErrorCode, IntoStatic, Str, Uuid};
 
 use crate::broker::Broker;
 use crate::handlers::access::{allows, authorize};

@@ -8,17 +8,17 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine::coordinator::share_state::{
+use engine::node;
+use engine_coordinator::coordinator::share_state::{
     ShareAction, SharePartitionKey, ShareReply, ShareStateError, completed_from_field,
 };
-use engine::io::YieldBudget;
-use engine::node;
-use engine::protocol::messages::{
+use engine_runtime::io::YieldBudget;
+use wire::protocol::messages::{
     delete_share_group_state as delete_api, initialize_share_group_state as initialize_api,
     read_share_group_state as read_api, read_share_group_state_summary as summary_api,
     write_share_group_state as write_api,
 };
-use engine::protocol::{ErrorCode, Str, Uuid};
+use wire::protocol::{ErrorCode, Str, Uuid};
 
 use crate::broker::Broker;
 use crate::handlers::access::authorize;

@@ -6,19 +6,19 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use engine::controller::topics::MAX_PARTITIONS_PER_REQUEST;
-use engine::controller::topics::check_name;
-use engine::controller::{ControllerReply, ControllerRequest, NewTopic};
-use engine::coordinator::Reply;
-use engine::coordinator::group::streams::{InternalTopic, Status, StreamsHeartbeatReply};
-use engine::coordinator::group::{GroupError, GroupReply, GroupRequest};
-use engine::metadata::{features, is_internal};
-use engine::protocol::ErrorCode;
-use engine::protocol::IntoStatic;
-use engine::protocol::messages::streams_group_describe::{
+use engine_control::controller::topics::MAX_PARTITIONS_PER_REQUEST;
+use engine_control::controller::topics::check_name;
+use engine_control::controller::{ControllerReply, ControllerRequest, NewTopic};
+use engine_coordinator::coordinator::Reply;
+use engine_coordinator::coordinator::group::streams::{InternalTopic, Status, StreamsHeartbeatReply};
+use engine_coordinator::coordinator::group::{GroupError, GroupReply, GroupRequest};
+use engine_metadata::metadata::{features, is_internal};
+use wire::protocol::ErrorCode;
+use wire::protocol::IntoStatic;
+use wire::protocol::messages::streams_group_describe::{
     DescribedGroup, StreamsGroupDescribeRequest, StreamsGroupDescribeResponse,
 };
-use engine::protocol::messages::streams_group_heartbeat::{StreamsGroupHeartbeatRequest, Topology};
+use wire::protocol::messages::streams_group_heartbeat::{StreamsGroupHeartbeatRequest, Topology};
 
 use super::groups::{GroupDescription, authorize_and_send, client, describe_each_group, rejection_code};
 use super::topics::{MutationQuota, creation_bytes};

@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use engine::io::YieldBudget;
-use engine::metadata::image::{MetadataImage, Topic};
-use engine::metadata::is_internal;
-use engine::protocol::ApiError;
-use engine::protocol::messages::corelog_summary::{CorelogSummaryRequest, CorelogSummaryResponse};
-use engine::stats::groups::TopicLag;
+use engine_metadata::metadata::image::{MetadataImage, Topic};
+use engine_metadata::metadata::is_internal;
+use engine_runtime::io::YieldBudget;
+use engine_runtime::stats::groups::TopicLag;
 use serde::Serialize;
+use wire::protocol::ApiError;
+use wire::protocol::messages::corelog_summary::{CorelogSummaryRequest, CorelogSummaryResponse};
 
 use super::cluster::authorize_cluster;
 use super::{error_fields, json_body, response_permit};

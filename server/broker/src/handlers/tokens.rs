@@ -1,23 +1,19 @@
 //! Handlers for delegation tokens (KIP-48, KIP-373): temporary credentials whose holder acts as the token's owner.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use engine::controller::ControllerRequest;
-use engine::controller::scram::SaltedPassword;
-use engine::io::YieldBudget;
-use engine::metadata::scram::{ScramCredential, ScramMechanism};
-use engine::metadata::tokens::DelegationToken;
-use engine::protocol::messages::create_delegation_token::{
-    CreateDelegationTokenRequest, CreateDelegationTokenResponse,
-};
-use engine::protocol::messages::describe_delegation_token::{
+use engine_control::controller::ControllerRequest;
+use engine_control::controller::scram::SaltedPassword;
+use engine_metadata::metadata::scram::{ScramCredential, ScramMechanism};
+use engine_metadata::metadata::tokens::DelegationToken;
+use engine_runtime::io::YieldBudget;
+use wire::protocol::messages::create_delegation_token::{CreateDelegationTokenRequest, CreateDelegationTokenResponse};
+use wire::protocol::messages::describe_delegation_token::{
     DescribeDelegationTokenRequest, DescribeDelegationTokenResponse, DescribedDelegationToken,
     DescribedDelegationTokenRenewer,
 };
-use engine::protocol::messages::expire_delegation_token::{
-    ExpireDelegationTokenRequest, ExpireDelegationTokenResponse,
-};
-use engine::protocol::messages::renew_delegation_token::{RenewDelegationTokenRequest, RenewDelegationTokenResponse};
-use engine::protocol::{ErrorCode, Str};
+use wire::protocol::messages::expire_delegation_token::{ExpireDelegationTokenRequest, ExpireDelegationTokenResponse};
+use wire::protocol::messages::renew_delegation_token::{RenewDelegationTokenRequest, RenewDelegationTokenResponse};
+use wire::protocol::{ErrorCode, Str};
 
 use super::cluster::submit_change;
 use crate::broker::Broker;

@@ -6,21 +6,21 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use engine::controller::topics::{MAX_PARTITIONS_PER_REQUEST, check_name};
-use engine::controller::{
+use engine_control::controller::topics::{MAX_PARTITIONS_PER_REQUEST, check_name};
+use engine_control::controller::{
     ConfigEntry, ControllerReply, ControllerRequest, CreatedTopic, DeletedTopic, NewPartitions, NewTopic, TopicName,
     topic_defaults,
 };
-use engine::io::YieldBudget;
-use engine::protocol::messages::create_partitions::{
+use engine_runtime::io::YieldBudget;
+use wire::protocol::messages::create_partitions::{
     CreatePartitionsAssignment, CreatePartitionsRequest, CreatePartitionsResponse, CreatePartitionsTopic,
     CreatePartitionsTopicResult,
 };
-use engine::protocol::messages::create_topics::{
+use wire::protocol::messages::create_topics::{
     CreatableTopic, CreatableTopicConfigs, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse,
 };
-use engine::protocol::messages::delete_topics::{DeletableTopicResult, DeleteTopicsRequest, DeleteTopicsResponse};
-use engine::protocol::{ApiError, ErrorCode, Str, Uuid};
+use wire::protocol::messages::delete_topics::{DeletableTopicResult, DeleteTopicsRequest, DeleteTopicsResponse};
+use wire::protocol::{ApiError, ErrorCode, Str, Uuid};
 
 use super::check_timeout;
 use crate::broker::Broker;

@@ -8,39 +8,39 @@ use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine::coordinator::group::{GroupReply, GroupRequest};
-use engine::coordinator::pattern::Pattern;
-use engine::coordinator::transaction::state::{Partitions, State};
-use engine::coordinator::transaction::{TransactionReply, TransactionRequest};
-use engine::coordinator::{self, CoordinatorKind, Producer};
-use engine::io::{TimedYieldBudget, YieldBudget};
-use engine::limits::PATTERN_TIME;
-use engine::metadata::image::MetadataImage;
-use engine::metadata::is_internal;
 use engine::node;
-use engine::protocol::messages::add_offsets_to_txn::{AddOffsetsToTxnRequest, AddOffsetsToTxnResponse};
-use engine::protocol::messages::add_partitions_to_txn::{
+use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
+use engine_coordinator::coordinator::pattern::Pattern;
+use engine_coordinator::coordinator::transaction::state::{Partitions, State};
+use engine_coordinator::coordinator::transaction::{TransactionReply, TransactionRequest};
+use engine_coordinator::coordinator::{self, CoordinatorKind, Producer};
+use engine_metadata::metadata::image::MetadataImage;
+use engine_metadata::metadata::is_internal;
+use engine_runtime::io::{TimedYieldBudget, YieldBudget};
+use engine_runtime::limits::PATTERN_TIME;
+use engine_storage::shard::message::{ActiveProducer, EndTransactionMarker, MarkerPart, Reply, Request};
+use wire::protocol::messages::add_offsets_to_txn::{AddOffsetsToTxnRequest, AddOffsetsToTxnResponse};
+use wire::protocol::messages::add_partitions_to_txn::{
     AddPartitionsToTxnPartitionResult, AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, AddPartitionsToTxnResult,
     AddPartitionsToTxnTopic, AddPartitionsToTxnTopicResult,
 };
-use engine::protocol::messages::describe_producers::{
+use wire::protocol::messages::describe_producers::{
     DescribeProducersRequest, DescribeProducersResponse, PartitionResponse, ProducerState, TopicResponse,
 };
-use engine::protocol::messages::describe_transactions::{
+use wire::protocol::messages::describe_transactions::{
     DescribeTransactionsRequest, DescribeTransactionsResponse, TopicData, TransactionState,
 };
-use engine::protocol::messages::end_txn::{EndTxnRequest, EndTxnResponse};
-use engine::protocol::messages::list_transactions::{self, ListTransactionsRequest, ListTransactionsResponse};
-use engine::protocol::messages::txn_offset_commit::{
+use wire::protocol::messages::end_txn::{EndTxnRequest, EndTxnResponse};
+use wire::protocol::messages::list_transactions::{self, ListTransactionsRequest, ListTransactionsResponse};
+use wire::protocol::messages::txn_offset_commit::{
     TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic, TxnOffsetCommitResponse,
     TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
 };
-use engine::protocol::messages::write_txn_markers::{
+use wire::protocol::messages::write_txn_markers::{
     WritableTxnMarkerPartitionResult, WritableTxnMarkerResult, WritableTxnMarkerTopicResult, WriteTxnMarkersRequest,
     WriteTxnMarkersResponse,
 };
-use engine::protocol::{ErrorCode, IntoStatic, Shared, Str};
-use engine::shard::message::{ActiveProducer, EndTransactionMarker, MarkerPart, Reply, Request};
+use wire::protocol::{ErrorCode, IntoStatic, Shared, Str};
 
 use super::route::{self, FanOut, results};
 use super::verification::{self, TransactionalAppend};

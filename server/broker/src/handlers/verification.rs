@@ -7,11 +7,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::coordinator::transaction::{TransactionReply, TransactionRequest};
-use engine::coordinator::{self, CoordinatorKind, Producer};
 use engine::node;
-use engine::protocol::ErrorCode;
-use engine::shard::message::{PartitionId, Request, Verification, VerificationGuard, VerifyTransaction};
+use engine_coordinator::coordinator::transaction::{TransactionReply, TransactionRequest};
+use engine_coordinator::coordinator::{self, CoordinatorKind, Producer};
+use engine_storage::shard::message::{PartitionId, Request, Verification, VerificationGuard, VerifyTransaction};
+use wire::protocol::ErrorCode;
 
 use super::route::{FanOut, results};
 use crate::broker::Broker;

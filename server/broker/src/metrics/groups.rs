@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use engine::stats::groups::{GroupSample, TopicLag};
+use engine_runtime::stats::groups::{GroupSample, TopicLag};
 
 use super::{Node, OTHER, Renderer, labels};
 

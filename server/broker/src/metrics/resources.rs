@@ -1,7 +1,7 @@
 //! The metrics of a node's cores and directories, and those that describe the node itself.
 
-use engine::io::Instant;
-use engine::metadata::image::MetadataImage;
+use engine_metadata::metadata::image::MetadataImage;
+use engine_runtime::io::Instant;
 
 use super::{Node, Renderer, labels};
 use crate::stats::node::{core_reports, dir_reports};

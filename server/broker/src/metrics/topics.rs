@@ -5,14 +5,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::io::Instant;
-use engine::metadata::configs::broker_configs::BrokerValues;
-use engine::metadata::configs::effective::retention_ms;
-use engine::metadata::image::MetadataImage;
-use engine::metadata::is_internal;
-use engine::metadata::partitions::PartitionState;
-use engine::protocol::Uuid;
-use engine::shard::message::PartitionId;
+use engine_metadata::metadata::configs::broker_configs::BrokerValues;
+use engine_metadata::metadata::configs::effective::retention_ms;
+use engine_metadata::metadata::image::MetadataImage;
+use engine_metadata::metadata::is_internal;
+use engine_metadata::metadata::partitions::PartitionState;
+use engine_runtime::io::Instant;
+use engine_storage::shard::message::PartitionId;
+use wire::protocol::Uuid;
 
 use super::{Node, OTHER, Renderer, labels};
 use crate::stats::report::Traffic;

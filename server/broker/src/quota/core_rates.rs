@@ -15,7 +15,7 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use engine::io::{Class, Instant, Io};
+use engine_runtime::io::{Class, Instant, Io};
 
 use super::{Eviction, QuotaUsage, Rate, SampleWindows, UsageKey};
 
@@ -128,7 +128,7 @@ impl CoreRates {
 
 #[cfg(test)]
 mod tests {
-    use engine::io::sim::{Faults, World};
+    use engine_runtime::io::sim::{Faults, World};
 
     use super::*;
     use crate::quota::QuotaType;

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use engine::io::YieldBudget;
-use engine::memory::{Class, Reservation};
-use engine::protocol::Uuid;
+use engine_runtime::io::YieldBudget;
+use engine_runtime::memory::{Class, Reservation};
+use wire::protocol::Uuid;
 
 use crate::broker::Broker;
 use crate::connection::Connections;

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use engine::io::{Instant, linux};
-use engine::protocol::ApiKey;
-use engine::stats::groups::GroupSample;
-use engine::stats::{CoreStats, Histogram};
+use engine_runtime::io::{Instant, linux};
+use engine_runtime::stats::groups::GroupSample;
+use engine_runtime::stats::{CoreStats, Histogram};
+use wire::protocol::ApiKey;
 
 use crate::broker::BrokerConfig;
 use crate::http_memory::Charge;

@@ -6,16 +6,16 @@
 
 use std::collections::BTreeSet;
 
-use engine::controller::topics::MAX_NAME_BYTES;
-use engine::memory::{Loan, SpareMemory};
-use engine::metadata::acls::{self, Decision, ResourceType, Subject};
-use engine::metadata::configs::broker_configs::BrokerValues;
-use engine::protocol::ErrorCode;
+use engine_control::controller::topics::MAX_NAME_BYTES;
+use engine_metadata::metadata::acls::{self, Decision, ResourceType, Subject};
+use engine_metadata::metadata::configs::broker_configs::BrokerValues;
+use engine_runtime::memory::{Loan, SpareMemory};
+use wire::protocol::ErrorCode;
 
 use crate::limits;
 use crate::security::principal::super_users;
 
-pub use engine::metadata::acls::Operation;
+pub use engine_metadata::metadata::acls::Operation;
 
 /// A resource that ACLs can protect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -221,9 +221,9 @@ impl AuthorizationCache {
 mod tests {
     use std::collections::BTreeMap;
 
-    use engine::memory::{Class, MemoryBudget};
-    use engine::metadata::configs::broker_configs::Settings;
-    use engine::metadata::image::MetadataImage;
+    use engine_metadata::metadata::configs::broker_configs::Settings;
+    use engine_metadata::metadata::image::MetadataImage;
+    use engine_runtime::memory::{Class, MemoryBudget};
 
     use super::*;
 
@@ -270,7 +270,8 @@ mod tests {
     #[test]
     fn settings_are_read_as_kafka_reads_them() {
         assert_eq!(authorizer(&[]), None);
-        let standard = ("authorizer.class.name", engine::metadata::configs::broker_configs::STANDARD_AUTHORIZER);
+        let standard =
+            ("authorizer.class.name", engine_metadata::metadata::configs::broker_configs::STANDARD_AUTHORIZER);
         let strict = authorizer(&[standard]).expect("an authorizer is configured");
         assert!(!strict.allows_without_acl && strict.super_users.is_empty());
         let open = authorizer(&[

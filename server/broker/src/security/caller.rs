@@ -49,9 +49,11 @@ mod tests {
     #[test]
     fn the_messages_match_the_golden_files() {
         let caller = Caller { user: Some("ada".into()), peer: ([10, 0, 0, 1], 7).into(), listener: "SSL".into() };
-        engine::link::golden::Samples::default()
+        engine_runtime::link::golden::Samples::default()
             .bytes("a caller", &encode(&caller))
-            .check("gateway-caller", engine::version::Version::V1);
-        engine::link::golden::JsonSamples::default().with::<Admission>("the replies").check("gateway-admission");
+            .check("gateway-caller", engine_runtime::version::Version::V1);
+        engine_runtime::link::golden::JsonSamples::default()
+            .with::<Admission>("the replies")
+            .check("gateway-admission");
     }
 }

@@ -1,7 +1,7 @@
 //! Derives the certificate that nodes present to each other from `--cluster-secret`.
 
-use engine::link::trust::NODE_NAME;
-use engine::metadata::scram::ScramMechanism::Sha256;
+use engine_metadata::metadata::scram::ScramMechanism::Sha256;
+use engine_runtime::link::trust::NODE_NAME;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 
 use super::stores::{Store, Stores};

@@ -10,7 +10,7 @@ use std::path::Path;
 
 use aws_lc_rs::pbkdf2;
 use base64::prelude::{BASE64_STANDARD, Engine};
-use engine::link::trust::Trust;
+use engine_runtime::link::trust::Trust;
 
 use super::jaas::{JaasSources, PLAIN_MODULE, SCRAM_MODULE};
 use super::listener::Protocol;

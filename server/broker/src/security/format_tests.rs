@@ -1,8 +1,8 @@
 //! Pins the keys that all nodes of a cluster must derive in the same way, whatever their release.
 
-use engine::link::golden::Samples;
-use engine::link::trust::NODE_NAME;
-use engine::version::Version;
+use engine_runtime::link::golden::Samples;
+use engine_runtime::link::trust::NODE_NAME;
+use engine_runtime::version::Version;
 
 use super::certificates::stores_from_secret;
 use super::controller_listener::ControllerListener;

@@ -16,9 +16,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::rc::Rc;
 
-use engine::io::local::{self, Notify, Sender};
-use engine::io::{CpuBudget, Instant, Io, Stream};
-use engine::link::eviction::network_of;
+use engine_runtime::io::local::{self, Notify, Sender};
+use engine_runtime::io::{CpuBudget, Instant, Io, Stream};
+use engine_runtime::link::eviction::network_of;
 use futures_lite::future;
 
 use crate::limits;

@@ -11,8 +11,8 @@ pub mod scram;
 
 use std::time::Duration;
 
-use engine::metadata::image::MetadataImage;
-use engine::metadata::scram::ScramMechanism;
+use engine_metadata::metadata::image::MetadataImage;
+use engine_metadata::metadata::scram::ScramMechanism;
 
 use super::jaas::{self, JaasSources};
 use super::scope::Scope;

@@ -13,8 +13,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 pub use credentials::client::tls_config as client_config;
 use credentials::trust;
-use engine::io::describe_tls_error;
-use engine::link::trust::Trust;
+use engine_runtime::io::describe_tls_error;
+use engine_runtime::link::trust::Trust;
 use rustls::crypto::{CryptoProvider, aws_lc_rs};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
-use engine::io::Instant;
+use engine_runtime::io::Instant;
 
 use super::ranking::{Ranking, RecentRate};
 use super::report::ClientReport;

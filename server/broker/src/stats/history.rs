@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use engine::stats::groups::GroupSample;
+use engine_runtime::stats::groups::GroupSample;
 
 use super::summary::{LagPoint, NodeUsage, TrafficPoint};
 
@@ -149,7 +149,7 @@ impl LagHistory {
 
 #[cfg(test)]
 mod tests {
-    use engine::stats::groups::TopicLag;
+    use engine_runtime::stats::groups::TopicLag;
 
     use super::*;
 

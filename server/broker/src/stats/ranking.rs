@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use engine::io::Instant;
+use engine_runtime::io::Instant;
 
 /// The age at which traffic has lost all but 1/e of its weight.
 const DECAY_TIME: Duration = Duration::from_secs(10);

@@ -278,7 +278,7 @@ mod tests {
 
     #[test]
     fn the_json_matches_the_golden_file() {
-        engine::link::golden::JsonSamples::default()
+        engine_runtime::link::golden::JsonSamples::default()
             .with::<NodeStatsRequest>("the request")
             .with::<NodeStats>("the response")
             .check("api-node-stats");

@@ -3,7 +3,7 @@
 use std::sync::{Mutex, MutexGuard, TryLockError};
 use std::time::Duration;
 
-use engine::io::Io;
+use engine_runtime::io::Io;
 
 /// The pause of a core that finds the table locked.
 const LOCK_RETRY: Duration = Duration::from_millis(1);

@@ -361,7 +361,7 @@ mod tests {
 
     #[test]
     fn the_json_matches_the_golden_file() {
-        engine::link::golden::JsonSamples::default()
+        engine_runtime::link::golden::JsonSamples::default()
             .with::<SummaryRequest>("the requests")
             .with::<Totals>("the response to totals")
             .with::<TopicPage>("the response to topics")

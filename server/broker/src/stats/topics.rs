@@ -14,11 +14,11 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
 
-use engine::io::Instant;
-use engine::metadata::configs::broker_configs::BrokerValues;
-use engine::protocol::Uuid;
-use engine::shard::message::PartitionId;
-use engine::shard::sampling::{LeaderOffsets, PartitionSample};
+use engine_metadata::metadata::configs::broker_configs::BrokerValues;
+use engine_runtime::io::Instant;
+use engine_storage::shard::message::PartitionId;
+use engine_storage::shard::sampling::{LeaderOffsets, PartitionSample};
+use wire::protocol::Uuid;
 
 use super::ranking::RecentRate;
 use super::report::Traffic;
@@ -280,7 +280,7 @@ pub type SharedTopicTable = SharedTable<TopicTable>;
 
 #[cfg(test)]
 mod tests {
-    use engine::shard::sampling::Placement;
+    use engine_storage::shard::sampling::Placement;
 
     use super::*;
 

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use corelog_broker::stats::report::StorageFaults;
 use corelog_broker::stats::summary::PartitionCounts;
-use engine::controller::operations::api::{BalanceReport, Goal, NodeLoad, OperationStatus};
-use engine::coordinator::{CoordinatorKind, partition_of};
 use engine::mirror::api::{MirrorStatus, TopicStatus};
+use engine_control::controller::operations::api::{BalanceReport, Goal, NodeLoad, OperationStatus};
+use engine_coordinator::coordinator::{CoordinatorKind, partition_of};
 use serde::Serialize;
 
 use crate::admin::groups::GroupDescription;

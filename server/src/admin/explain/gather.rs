@@ -8,10 +8,10 @@ use std::ops::Range;
 use std::time::Duration;
 
 use corelog_broker::stats::report::NodeStatsRequest;
-use engine::coordinator::CoordinatorKind;
-use engine::metadata::configs::topic_configs::READ_ONLY;
 use engine::mirror::api::{MirrorStatus, State, TopicStatus};
-use engine::protocol::messages::describe_topic_partitions::{
+use engine_coordinator::coordinator::CoordinatorKind;
+use engine_metadata::metadata::configs::topic_configs::READ_ONLY;
+use wire::protocol::messages::describe_topic_partitions::{
     DescribeTopicPartitionsRequest, RequestCursor, TopicRequest,
 };
 

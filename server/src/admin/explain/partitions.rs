@@ -1,7 +1,7 @@
 //! The rules for partitions.
 
-use engine::controller::operations::api::OperationStatus;
-use engine::metadata::is_internal;
+use engine_control::controller::operations::api::OperationStatus;
+use engine_metadata::metadata::is_internal;
 
 use super::command::{Command, Subject};
 use super::facts::{Controller, Facts, NodeState, PartitionFacts};

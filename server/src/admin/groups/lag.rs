@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use engine::node::group_lag::{Backlog, GroupPartitionLag, LagRequest, LagResponse, MAX_BODY_BYTES, MAX_GROUPS};
-use engine::protocol::{ApiKey, ErrorCode};
-use engine::stats::groups::LagChange;
+use engine_runtime::stats::groups::LagChange;
 use serde::Serialize;
+use wire::protocol::{ApiKey, ErrorCode};
 
 use super::{GroupDescription, GroupKind, GroupPartition, PARTITION_BYTES};
 use crate::admin::clock::Backoff;

@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::controller::topics as topic_rules;
-use engine::protocol::data::ConsumerProtocolAssignment;
-use engine::protocol::messages::streams_group_describe::Subtopology;
-use engine::protocol::messages::{
+use engine_control::controller::topics as topic_rules;
+use wire::protocol::data::ConsumerProtocolAssignment;
+use wire::protocol::messages::streams_group_describe::Subtopology;
+use wire::protocol::messages::{
     ConsumerGroupDescribeRequest, DescribeGroupsRequest, ShareGroupDescribeRequest, StreamsGroupDescribeRequest,
 };
-use engine::protocol::{ApiKey, Decoder, ErrorCode, Message, Str};
+use wire::protocol::{ApiKey, Decoder, ErrorCode, Message, Str};
 
 use super::offsets::Positions;
 use super::{GroupDescription, GroupKind, GroupMember, PARTITION_BYTES};

@@ -2,24 +2,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine::protocol::messages::alter_share_group_offsets::{
+use wire::protocol::messages::alter_share_group_offsets::{
     AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
 };
-use engine::protocol::messages::delete_groups::DeleteGroupsRequest;
-use engine::protocol::messages::delete_share_group_offsets::{
+use wire::protocol::messages::delete_groups::DeleteGroupsRequest;
+use wire::protocol::messages::delete_share_group_offsets::{
     DeleteShareGroupOffsetsRequest, DeleteShareGroupOffsetsRequestTopic,
 };
-use engine::protocol::messages::describe_share_group_offsets::{
+use wire::protocol::messages::describe_share_group_offsets::{
     DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup,
 };
-use engine::protocol::messages::offset_commit::{
+use wire::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
-use engine::protocol::messages::offset_delete::{
+use wire::protocol::messages::offset_delete::{
     OffsetDeleteRequest, OffsetDeleteRequestPartition, OffsetDeleteRequestTopic,
 };
-use engine::protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup};
-use engine::protocol::{ApiKey, ErrorCode};
+use wire::protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequestGroup};
+use wire::protocol::{ApiKey, ErrorCode};
 
 use super::seek::OffsetChange;
 use super::{GroupDescription, GroupKind, GroupPartition, PARTITION_BYTES};

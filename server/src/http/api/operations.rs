@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 
-use engine::controller::operations::api::{self, Goal, OperationState, OperationStatus};
+use engine_control::controller::operations::api::{self, Goal, OperationState, OperationStatus};
 use serde::{Deserialize, Serialize};
 
 use super::call::Call;

@@ -3,10 +3,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use engine::record::Codec;
 use regex_automata::meta::Regex;
 use regex_automata::util::syntax;
 use serde::{Deserialize, Serialize};
+use wire::record::Codec;
 
 use super::call::Call;
 use super::endpoint::NoQuery;

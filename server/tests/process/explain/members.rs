@@ -1,12 +1,12 @@
 //! Members of classic groups that do only what a test tells them to. Their sessions outlast the test.
 
-use engine::protocol::ErrorCode;
-use engine::protocol::messages::heartbeat::HeartbeatRequest;
-use engine::protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol};
-use engine::protocol::messages::offset_commit::{
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::heartbeat::HeartbeatRequest;
+use wire::protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol};
+use wire::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
-use engine::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAssignment};
+use wire::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAssignment};
 
 use crate::broker::await_some;
 use crate::client::Client;

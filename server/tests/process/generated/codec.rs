@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use engine::protocol::ApiKey;
+use wire::protocol::ApiKey;
 
 use super::schema::{Field, Item, Message, Struct, Type, parse};
 use super::values::{Place, Values};

@@ -6,8 +6,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::time::Duration;
 
-use engine::protocol::messages::{SaslAuthenticateRequest, SaslHandshakeRequest};
-use engine::protocol::request_frame;
+use wire::protocol::messages::{SaslAuthenticateRequest, SaslHandshakeRequest};
+use wire::protocol::request_frame;
 
 use crate::broker::{Broker, Folder};
 use crate::budgets::read_costs;
@@ -60,7 +60,7 @@ impl Node {
         let host = format!("127.65.{}.1", bug.len());
         write_file(folder, "server.properties", &format!("{PROPERTIES}listeners=SASL_PLAINTEXT://{host}:{port}\n"));
         write_file(folder, "secret", &"5".repeat(64));
-        let cpus = engine::io::linux::inherited_cpus();
+        let cpus = engine_runtime::io::linux::inherited_cpus();
         let cores = Vec::from_iter(cpus.iter().cycle().take(shards).map(usize::to_string)).join(",");
         let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
         command.current_dir(folder.path("")).env("CORELOG_PLANTED_BUG", bug);

@@ -5,10 +5,10 @@
 
 use std::collections::BTreeMap;
 
-use engine::protocol::{ApiKey, Uuid};
-use engine::record::{BatchBuilder, Codec};
 use serde_json::{Value, json};
 use testkit::TestRng;
+use wire::protocol::{ApiKey, Uuid};
+use wire::record::{BatchBuilder, Codec};
 
 use super::codec::Response;
 use super::schema::Field;

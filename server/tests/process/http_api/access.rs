@@ -4,14 +4,14 @@ use std::fs;
 use std::net::SocketAddr;
 
 use engine::mirror::api::{Action, MirrorRequest, MirrorSettings};
-use engine::protocol::messages::add_partitions_to_txn::AddPartitionsToTxnTopic;
-use engine::protocol::messages::alter_client_quotas::{OpData, RequestEntityData, RequestEntryData};
-use engine::protocol::messages::corelog_mirrors::CorelogMirrorsRequest;
-use engine::protocol::messages::join_group::JoinGroupRequestProtocol;
-use engine::protocol::messages::sync_group::SyncGroupRequestAssignment;
-use engine::protocol::messages::*;
-use engine::protocol::{ErrorCode, Request};
 use serde_json::{Value, json};
+use wire::protocol::messages::add_partitions_to_txn::AddPartitionsToTxnTopic;
+use wire::protocol::messages::alter_client_quotas::{OpData, RequestEntityData, RequestEntryData};
+use wire::protocol::messages::corelog_mirrors::CorelogMirrorsRequest;
+use wire::protocol::messages::join_group::JoinGroupRequestProtocol;
+use wire::protocol::messages::sync_group::SyncGroupRequestAssignment;
+use wire::protocol::messages::*;
+use wire::protocol::{ErrorCode, Request};
 
 use super::cases::{self, Access, Case};
 use super::client::{Http, Reply};

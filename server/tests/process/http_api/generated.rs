@@ -177,7 +177,7 @@ fn start(folder: &Folder) -> (Broker, Http) {
     write_file(folder, "server.properties", &format!("{COORDINATOR_PROPERTIES}super.users=User:ANONYMOUS\n"));
     let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
     command.current_dir(folder.path("")).stdin(Stdio::null()).args(WITH_ACLS);
-    command.args(["--cores", &engine::io::linux::inherited_cpus()[0].to_string(), "--journal", "32MiB"]);
+    command.args(["--cores", &engine_runtime::io::linux::inherited_cpus()[0].to_string(), "--journal", "32MiB"]);
     command.args(["--memory", &format!("{}MiB", MEMORY_BYTES >> 20), "--data-dir", "data", "--node-id", "0"]);
     command.args(["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--config", "server.properties"]);
     command.args(["--log-level", "info,corelog::http=debug"]);

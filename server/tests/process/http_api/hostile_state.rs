@@ -1,18 +1,18 @@
 //! Stores state that is cheap to send and expensive to describe, and tests that the API and the commands survive it.
 
-use engine::protocol::messages::add_partitions_to_txn::{AddPartitionsToTxnRequest, AddPartitionsToTxnTopic};
-use engine::protocol::messages::alter_client_quotas::{
+use serde_json::json;
+use wire::protocol::messages::add_partitions_to_txn::{AddPartitionsToTxnRequest, AddPartitionsToTxnTopic};
+use wire::protocol::messages::alter_client_quotas::{
     AlterClientQuotasRequest, OpData, RequestEntityData, RequestEntryData,
 };
-use engine::protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
-use engine::protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol};
-use engine::protocol::messages::offset_commit::{
+use wire::protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
+use wire::protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol};
+use wire::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
 };
-use engine::protocol::messages::produce::PartitionProduceData;
-use engine::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAssignment};
-use engine::record::{BatchBuilder, Codec};
-use serde_json::json;
+use wire::protocol::messages::produce::PartitionProduceData;
+use wire::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAssignment};
+use wire::record::{BatchBuilder, Codec};
 
 use super::{column, start_open};
 use crate::broker::Folder;

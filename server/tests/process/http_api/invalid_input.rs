@@ -5,8 +5,8 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
-use engine::record::{BatchBuilder, Codec};
 use serde_json::{Value, json};
+use wire::record::{BatchBuilder, Codec};
 
 use super::cases;
 use super::client::{Http, connect_with_small_buffers};

@@ -7,12 +7,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use engine::protocol::messages::consumer_group_heartbeat::ConsumerGroupHeartbeatRequest;
-use engine::protocol::messages::share_group_heartbeat::ShareGroupHeartbeatRequest;
 use flate2::Compression;
 use flate2::read::GzDecoder;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
+use wire::protocol::messages::consumer_group_heartbeat::ConsumerGroupHeartbeatRequest;
+use wire::protocol::messages::share_group_heartbeat::ShareGroupHeartbeatRequest;
 
 use super::fixtures;
 use crate::broker::{Broker, Folder, await_some};

@@ -5,14 +5,16 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
-use engine::metadata::MetadataRecord;
-use engine::metadata::acls::{AclBinding, AclRule, Operation, PatternType, Permission, ResourcePattern, ResourceType};
-use engine::metadata::configs::resource_configs::ResourceKind;
-use engine::metadata::quotas::EntityType;
 use engine::node::remote_admin::SavedSetting;
-use engine::protocol::messages::corelog_remote_storage::CorelogRemoteStorageRequest;
-use engine::protocol::{ErrorCode, Uuid};
+use engine_metadata::metadata::MetadataRecord;
+use engine_metadata::metadata::acls::{
+    AclBinding, AclRule, Operation, PatternType, Permission, ResourcePattern, ResourceType,
+};
+use engine_metadata::metadata::configs::resource_configs::ResourceKind;
+use engine_metadata::metadata::quotas::EntityType;
 use serde_json::{Value, json};
+use wire::protocol::messages::corelog_remote_storage::CorelogRemoteStorageRequest;
+use wire::protocol::{ErrorCode, Uuid};
 
 use super::restore::count;
 use super::{GROUP, Tiered};
@@ -23,7 +25,7 @@ use crate::cli::Cli;
 fn forge(path: &Path, change: impl FnOnce(&mut Value)) {
     let mut sealed: Value = serde_json::from_slice(&fs::read(path).expect("the object exists")).expect("JSON");
     change(&mut sealed["contents"]);
-    let contents = format!(r#"{},"format":{}"#, sealed["contents"], engine::version::FORMAT);
+    let contents = format!(r#"{},"format":{}"#, sealed["contents"], engine_runtime::version::FORMAT);
     let crc = crc32c::crc32c(contents.as_bytes());
     fs::write(path, format!(r#"{{"crc32c":"{crc:08x}","contents":{contents}}}"#)).expect("the object is writable");
 }

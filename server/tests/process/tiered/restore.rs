@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::time::Duration;
 
-use engine::protocol::messages::offset_fetch::OffsetFetchRequest;
+use wire::protocol::messages::offset_fetch::OffsetFetchRequest;
 
 use super::{GROUP, Tiered};
 use crate::broker::await_some;

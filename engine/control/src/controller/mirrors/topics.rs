@@ -2,16 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use engine_metadata::metadata::configs::topic_configs::{self, READ_ONLY};
+use engine_metadata::metadata::image::Topic;
+use engine_metadata::metadata::mirrors::{Mirror, MirroredTopic, Phase, Position, is_copied_config};
+use engine_metadata::metadata::{MetadataRecord, is_internal};
+use engine_runtime::ids::PartitionId;
+use engine_runtime::link::field::fields;
+use wire::protocol::{ApiError, ErrorCode, Uuid};
+
 use super::{Outcome, epoch_ahead_of, invalid, new_epoch};
 use crate::controller::topics::{self, PartitionBudget};
 use crate::controller::{Context, NewPartitions, NewTopic, alter, remote};
-use crate::ids::PartitionId;
-use crate::link::field::fields;
-use crate::metadata::configs::topic_configs::{self, READ_ONLY};
-use crate::metadata::image::Topic;
-use crate::metadata::mirrors::{Mirror, MirroredTopic, Phase, Position, is_copied_config};
-use crate::metadata::{MetadataRecord, is_internal};
-use crate::protocol::{ApiError, ErrorCode, Uuid};
 
 /// A topic as a round has found it on the source.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use crate::metadata::operations::{Goal, OperationState};
+pub use engine_metadata::metadata::operations::{Goal, OperationState};
 
 /// The maximum number of moves that a [`Plan`] or an [`OperationStatus`] lists.
 pub const MAX_LISTED_MOVES: usize = 1_000;
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn the_json_matches_the_golden_file() {
-        crate::link::golden::JsonSamples::default()
+        engine_runtime::link::golden::JsonSamples::default()
             .with::<OperationsRequest>("the requests")
             .with::<Plan>("the response to plan")
             .with::<Started>("the response to start")

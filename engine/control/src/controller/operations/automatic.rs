@@ -5,12 +5,13 @@
 
 use std::time::Duration;
 
+use engine_metadata::metadata::operations::{Goal, OperationState};
+use engine_metadata::metadata::{MetadataImage, Settings};
+
 use super::View;
 use super::planning::describe_skew;
 use super::steps::{Move, Step};
 use crate::controller::balancer::{Skew, SkewKind};
-use crate::metadata::operations::{Goal, OperationState};
-use crate::metadata::{MetadataImage, Settings};
 
 /// The shortest interval between checks of the balance.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(10);

@@ -1,10 +1,11 @@
 //! The conditions for starting an operation that depend on the metadata alone.
 
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::operations::{Goal, Operation};
+use wire::protocol::{ApiError, ErrorCode};
+
 use super::api::MAX_TOPICS;
 use crate::controller::request::truncate_name;
-use crate::metadata::MetadataImage;
-use crate::metadata::operations::{Goal, Operation};
-use crate::protocol::{ApiError, ErrorCode};
 
 pub(super) fn invalid(reason: String) -> ApiError {
     ApiError::new(ErrorCode::InvalidRequest, reason)

@@ -5,10 +5,10 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use crate::ids::PartitionId;
-use crate::limits::disk_full_threshold;
-use crate::metadata::MetadataImage;
-use crate::metadata::partitions::PartitionState;
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::partitions::PartitionState;
+use engine_runtime::ids::PartitionId;
+use engine_runtime::limits::disk_full_threshold;
 
 /// The maximum number of replicas in one report, which limits the report to 7 MB.
 const MAX_REPORTED_REPLICAS: usize = 250_000;

@@ -15,13 +15,14 @@ pub mod steps;
 
 use std::collections::BTreeSet;
 
-use super::brokers::PARTITIONS_PER_COST;
-use crate::ids::PartitionId;
-use crate::io::YieldBudget;
-use crate::metadata::image::Topic;
-use crate::metadata::partitions::PartitionState;
-use crate::metadata::{MetadataImage, Settings};
+use engine_metadata::metadata::image::Topic;
+use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::metadata::{MetadataImage, Settings};
+use engine_runtime::ids::PartitionId;
+use engine_runtime::io::YieldBudget;
 use load::Loads;
+
+use super::brokers::PARTITIONS_PER_COST;
 
 /// The maximum number of moves in progress. It bounds the size of every step, including a cancellation.
 pub(crate) const MAX_MOVES: usize = 256;

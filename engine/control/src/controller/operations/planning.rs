@@ -2,20 +2,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use engine_metadata::metadata::configs::topic_configs::TopicConfig;
+use engine_metadata::metadata::operations::{Goal, Work};
+use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
+use engine_metadata::metadata::{MetadataImage, is_internal};
+use engine_runtime::ids::PartitionId;
+use engine_runtime::io::TIME_SLICE;
+use engine_runtime::io::buffer::BLOCK;
+use engine_runtime::limits::max_preallocated_bytes;
+use wire::protocol::{ApiError, ErrorCode};
+
 use super::api::{BalanceReport, MAX_LISTED_MOVES, NodeChange, NodeLoad, PartitionMove, Plan};
 use super::steps::Move;
 use super::{View, automatic, can_take_over, checks, target_of};
 use crate::controller::balancer::{self, BrokerState, Options, Refusal, Skew, SkewKind};
 use crate::controller::placement::min_replication_factor;
-use crate::ids::PartitionId;
-use crate::io::TIME_SLICE;
-use crate::io::buffer::BLOCK;
-use crate::limits::max_preallocated_bytes;
-use crate::metadata::configs::topic_configs::TopicConfig;
-use crate::metadata::operations::{Goal, Work};
-use crate::metadata::partitions::{NO_LEADER, PartitionState};
-use crate::metadata::{MetadataImage, is_internal};
-use crate::protocol::{ApiError, ErrorCode};
 
 /// The balancer's number for all topics whose replica count changes. Other topics count from 1.
 const SELECTED_TOPICS: u32 = 0;

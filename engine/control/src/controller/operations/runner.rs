@@ -7,17 +7,18 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::brokers::Voter;
+use engine_metadata::metadata::operations::can_revert;
+use engine_metadata::metadata::operations::{Goal, Operation, OperationState, Work};
+use engine_metadata::metadata::partitions::NO_LEADER;
+use engine_runtime::ids::PartitionId;
+use engine_runtime::io::Instant;
+
 use super::planning::{Leaderships, vote_candidates, vote_successor};
 use super::status::{Note, Notes};
 use super::steps::{Move, Step};
 use super::{MAX_MOVES, View, automatic, can_take_over, target_of};
-use crate::ids::PartitionId;
-use crate::io::Instant;
-use crate::metadata::MetadataImage;
-use crate::metadata::brokers::Voter;
-use crate::metadata::operations::can_revert;
-use crate::metadata::operations::{Goal, Operation, OperationState, Work};
-use crate::metadata::partitions::NO_LEADER;
 
 /// How long an operation waits for a node that is down before it plans without the node.
 pub(crate) const TARGET_TIMEOUT: Duration = Duration::from_secs(30);

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use engine_metadata::metadata::operations::{ActiveMove, Goal, Operation, OperationState, Work};
+use engine_runtime::ids::PartitionId;
+
 use super::api::{OperationList, OperationStatus, PartitionMove, Started};
 use super::planning::Leaderships;
 use super::{View, target_of};
-use crate::ids::PartitionId;
-use crate::metadata::operations::{ActiveMove, Goal, Operation, OperationState, Work};
 
 /// The part of a running operation's status that only the active controller's memory holds.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -8,18 +8,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use engine_metadata::metadata::brokers::Voter;
+use engine_metadata::metadata::operations::can_revert;
+use engine_metadata::metadata::operations::{
+    ActiveMove, Definition, Goal, NodeMode, Operation, OperationState, Progress, Work,
+};
+use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
+use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use engine_runtime::ids::PartitionId;
+use wire::protocol::ApiError;
+
 use super::checks::{self, invalid};
 use super::{MAX_MOVES, can_take_over, target_of};
 use crate::controller::brokers::{PARTITIONS_PER_COST, change_partitions};
 use crate::controller::partition_change::PartitionChange;
 use crate::controller::{Context, voters};
-use crate::ids::PartitionId;
-use crate::metadata::brokers::Voter;
-use crate::metadata::operations::can_revert;
-use crate::metadata::operations::{ActiveMove, Definition, Goal, NodeMode, Operation, OperationState, Progress, Work};
-use crate::metadata::partitions::{NO_LEADER, PartitionState};
-use crate::metadata::{MetadataImage, MetadataRecord};
-use crate::protocol::ApiError;
 
 /// The maximum number of leaderships that one step takes from drained nodes.
 const MAX_LEADER_CHANGES: usize = 1_000;

@@ -1,9 +1,10 @@
 //! Precedence of `min.insync.replicas`, and its effect on the ELR.
 
+use engine_metadata::metadata::configs::broker_configs::{ConfigSource as Source, MIN_INSYNC_REPLICAS as MIN};
+use engine_metadata::metadata::partitions::IsrChange;
+use engine_runtime::ids::PartitionId;
+
 use super::*;
-use crate::ids::PartitionId;
-use crate::metadata::configs::broker_configs::{ConfigSource as Source, MIN_INSYNC_REPLICAS as MIN};
-use crate::metadata::partitions::IsrChange;
 
 const DIRECTORY: Uuid = Uuid([1; 16]);
 
@@ -20,7 +21,7 @@ impl Cluster {
     }
 
     fn start_node(&mut self, id: i32, settings: &[(&str, i16)]) {
-        let mut info = local_node_info(crate::version::Version::LATEST, None);
+        let mut info = local_node_info(engine_runtime::version::Version::LATEST, None);
         info.static_min_isr.extend(settings.iter().map(|(name, value)| ((*name).to_owned(), *value)));
         let announcement =
             node_info::NodeAnnouncement { id, directory_id: DIRECTORY, address: format!("n{id}:1"), node_info: info };

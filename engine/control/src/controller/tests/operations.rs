@@ -3,6 +3,12 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_metadata::metadata::brokers::FenceReason;
+use engine_metadata::metadata::operations::{Goal, MAX_FINISHED, OperationState, Work};
+use engine_metadata::metadata::partitions::IsrChange;
+use engine_runtime::ids::PartitionId;
+use engine_runtime::io::Instant;
+
 use super::*;
 use crate::controller::brokers::{Fencing, Registration, SuspectLogs};
 use crate::controller::elections::{ElectionType, Reassignment};
@@ -12,11 +18,6 @@ use crate::controller::operations::load::{LoadReport, Loads};
 use crate::controller::operations::runner::{Runner, TARGET_TIMEOUT};
 use crate::controller::operations::steps::Step;
 use crate::controller::operations::{MAX_MOVES, View};
-use crate::ids::PartitionId;
-use crate::io::Instant;
-use crate::metadata::brokers::FenceReason;
-use crate::metadata::operations::{Goal, MAX_FINISHED, OperationState, Work};
-use crate::metadata::partitions::IsrChange;
 
 const GIB: u64 = 1 << 30;
 const SECOND: Duration = Duration::from_secs(1);
@@ -58,8 +59,9 @@ impl Fixture {
     }
 
     fn add_broker(&mut self, id: i32) {
-        let listener = crate::metadata::brokers::CLUSTER_LISTENER.to_owned();
-        let endpoints = vec![crate::metadata::brokers::Endpoint { listener, host: format!("n{id}"), port: 1 }];
+        let listener = engine_metadata::metadata::brokers::CLUSTER_LISTENER.to_owned();
+        let endpoints =
+            vec![engine_metadata::metadata::brokers::Endpoint { listener, host: format!("n{id}"), port: 1 }];
         let directories = vec![Uuid([id as u8; 16])];
         self.apply(MetadataRecord::RegisterBroker(Broker {
             id,

@@ -1,11 +1,12 @@
 //! Tests that replicas are even over the shards of each broker, and that a broker keeps its slots.
 
+use engine_metadata::metadata::operations::{Goal, OperationState};
+use engine_metadata::metadata::slots::Role;
+use engine_runtime::ids::PartitionId;
+
 use super::operations::Fixture;
 use super::*;
 use crate::controller::brokers::{Registration, SuspectLogs};
-use crate::ids::PartitionId;
-use crate::metadata::operations::{Goal, OperationState};
-use crate::metadata::slots::Role;
 
 /// Returns the shard counts of clusters with 1 to 12 brokers. Each size of cluster meets every count from 2 to 64.
 fn clusters() -> Vec<Vec<u32>> {

@@ -21,18 +21,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_lite::future::zip;
-use thiserror::Error;
-
+use engine_runtime::io::buffer::{BLOCK, Buffer, round_up};
+use engine_runtime::io::fault::{DiskFault, retry_on_exhaustion};
+use engine_runtime::io::{File, Io, OpenMode};
+use engine_runtime::limits::METADATA_START_BYTES;
+use engine_runtime::version::OtherFormat;
 pub(crate) use frame::Batch;
 use frame::{ChainLink, FRAMES_START, FileHeader, MAX_PAYLOAD_BYTES};
+use futures_lite::future::zip;
 use recovery::{CopyContents, MergedLog};
-
-use crate::io::buffer::{BLOCK, Buffer, round_up};
-use crate::io::fault::{DiskFault, retry_on_exhaustion};
-use crate::io::{File, Io, OpenMode};
-use crate::limits::METADATA_START_BYTES;
-use crate::version::OtherFormat;
+use thiserror::Error;
 
 /// Maximum payload size of one batch: 16 MiB.
 pub(crate) const MAX_BATCH_BYTES: usize = MAX_PAYLOAD_BYTES;

@@ -17,19 +17,19 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use engine_runtime::io::Io;
+use engine_runtime::io::fault::retry_on_exhaustion;
+use engine_runtime::link::field::{Decoder, Encoder, Field, variants};
+use engine_runtime::version::Version;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
+use wire::protocol::Uuid;
 
 use super::metadata_log::{Batch, MAX_BATCH_BYTES, MetadataLog};
-use crate::io::Io;
-use crate::io::fault::retry_on_exhaustion;
-use crate::link::field::{Decoder, Encoder, Field, variants};
-use crate::metadata::{MetadataImage, MetadataRecord};
-use crate::protocol::Uuid;
 use crate::quorum::bootstrap::{BootstrapRecord, Identity};
 use crate::quorum::message::SnapshotPart;
 use crate::quorum::snapshot_batches;
-use crate::version::Version;
 
 /// An upper bound on the bytes that the batch of one Raft entry holds besides the entry's data.
 const ENTRY_OVERHEAD_BYTES: usize = 1024;

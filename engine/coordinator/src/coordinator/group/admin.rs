@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::consumer_group_describe::DescribedGroup as DescribedConsumerGroup;
+use wire::protocol::messages::delete_groups::DeletableGroupResult;
+use wire::protocol::messages::describe_groups::DescribedGroup;
+use wire::protocol::messages::list_groups::ListedGroup;
+
 use super::{Group, GroupContext, GroupCoordinator, GroupReply, GroupRequest};
 use crate::coordinator::{Context, Step, Ticket};
-use crate::protocol::ErrorCode;
-use crate::protocol::messages::consumer_group_describe::DescribedGroup as DescribedConsumerGroup;
-use crate::protocol::messages::delete_groups::DeletableGroupResult;
-use crate::protocol::messages::describe_groups::DescribedGroup;
-use crate::protocol::messages::list_groups::ListedGroup;
 
 impl GroupCoordinator {
     pub(super) fn describe(&self, id: &str) -> DescribedGroup<'static> {

@@ -5,8 +5,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use wire::protocol::Uuid;
+
 use crate::coordinator::Topics;
-use crate::protocol::Uuid;
 
 /// The number of visits to a topic's subscriber after which the uniform assignor starts no further round of balancing.
 /// A valid but uneven assignment is better than a stalled core.

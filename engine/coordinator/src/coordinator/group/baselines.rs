@@ -12,15 +12,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
+use engine_runtime::memory::heap::{block_bytes, entry_bytes, node_bytes};
+use wire::protocol::data::{GroupBaselineKey, GroupBaselineValue};
+use wire::protocol::value::{decode_key, decode_value, encode_key};
+use wire::protocol::{DecodeError, Uuid};
+
 use super::classic::ClassicGroupState;
 use super::records::{STRINGS_FIT, value};
 use super::share::requests::ShareGroupRequest;
 use super::{Group, GroupCoordinator, GroupRequest};
 use crate::coordinator::{Context, Record, Step, TopicInfo};
-use crate::memory::heap::{block_bytes, entry_bytes, node_bytes};
-use crate::protocol::data::{GroupBaselineKey, GroupBaselineValue};
-use crate::protocol::value::{decode_key, decode_value, encode_key};
-use crate::protocol::{DecodeError, Uuid};
 
 /// Stands for the offset of a baseline that no leader has reported yet.
 const UNKNOWN_OFFSET: i64 = -1;

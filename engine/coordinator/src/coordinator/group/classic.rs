@@ -26,23 +26,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use engine_runtime::limits::MAX_GROUP_TOPICS;
+use wire::protocol::data::group_metadata_value::{GroupMetadataValue, MemberMetadata};
+use wire::protocol::data::{ConsumerProtocolSubscription, GroupMetadataKey};
+use wire::protocol::messages::describe_groups::{DescribedGroup, DescribedGroupMember};
+use wire::protocol::messages::heartbeat::HeartbeatRequest;
+use wire::protocol::messages::join_group::{
+    JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse, JoinGroupResponseMember,
+};
+use wire::protocol::messages::leave_group::{MemberIdentity, MemberResponse};
+use wire::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
+use wire::protocol::value::{decode_value, encode_key, encode_value};
+use wire::protocol::{DecodeError, Decoder, ErrorCode, Message, Str};
 
 use super::membership::millis;
 use super::subscriptions::TopicNames;
 use super::{Client, GroupContext, GroupReply};
 use crate::coordinator::{Record, Ticket};
-use crate::limits::MAX_GROUP_TOPICS;
-use crate::protocol::data::group_metadata_value::{GroupMetadataValue, MemberMetadata};
-use crate::protocol::data::{ConsumerProtocolSubscription, GroupMetadataKey};
-use crate::protocol::messages::describe_groups::{DescribedGroup, DescribedGroupMember};
-use crate::protocol::messages::heartbeat::HeartbeatRequest;
-use crate::protocol::messages::join_group::{
-    JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse, JoinGroupResponseMember,
-};
-use crate::protocol::messages::leave_group::{MemberIdentity, MemberResponse};
-use crate::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
-use crate::protocol::value::{decode_value, encode_key, encode_value};
-use crate::protocol::{DecodeError, Decoder, ErrorCode, Message, Str};
 
 /// The protocol type of consumers, the only type whose member metadata the coordinator parses.
 pub(crate) const CONSUMER: &str = "consumer";

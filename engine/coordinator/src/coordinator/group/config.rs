@@ -1,7 +1,8 @@
 //! Group coordinator settings. Each field corresponds to a Kafka broker config.
 
+use engine_runtime::limits::MAX_GROUP_MEMBERS;
+
 use super::assignor::Assignor;
-use crate::limits::MAX_GROUP_MEMBERS;
 
 /// The settings of the group coordinator.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -11,6 +11,17 @@ pub mod regexes;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use engine_runtime::stats::limits::Limit;
+use records::{Change, ConsumerChange};
+use regexes::{RegexEntry, ResolvedRegex, check_regex};
+use wire::protocol::messages::consumer_group_describe::{
+    Assignment as DescribedAssignment, DescribedGroup, Member as DescribedMember, TopicPartitions,
+};
+use wire::protocol::messages::consumer_group_heartbeat::{
+    Assignment as HeartbeatAssignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
+    ResponseTopicPartitions,
+};
+use wire::protocol::{ErrorCode, Uuid};
 
 use super::assignor::{Assignment, Assignor, Subscriber, Subscribers};
 use super::config::{GroupConfig, MembershipConfig};
@@ -20,17 +31,6 @@ use super::records::{assignment, impl_conversions, list_partitions, member_keys_
 use super::subscriptions::TopicNames;
 use super::{Client, Group, GroupContext, GroupError};
 use crate::coordinator::Topics;
-use crate::protocol::messages::consumer_group_describe::{
-    Assignment as DescribedAssignment, DescribedGroup, Member as DescribedMember, TopicPartitions,
-};
-use crate::protocol::messages::consumer_group_heartbeat::{
-    Assignment as HeartbeatAssignment, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
-    ResponseTopicPartitions,
-};
-use crate::protocol::{ErrorCode, Uuid};
-use crate::stats::limits::Limit;
-use records::{Change, ConsumerChange};
-use regexes::{RegexEntry, ResolvedRegex, check_regex};
 
 /// A group that uses the consumer protocol.
 pub(crate) type ConsumerGroup = Membership<Consumer>;

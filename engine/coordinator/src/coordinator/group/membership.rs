@@ -17,15 +17,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::sync::Arc;
 
+use engine_runtime::stats::limits::Limit;
+pub(super) use members::{Commit, Sender, check_identity, fenced_instance, unknown_instance, unknown_member};
+use wire::protocol::{DecodeError, ErrorCode, Uuid};
+
 use super::config::{GroupConfig, MembershipConfig};
 use super::interval::{AssignmentIntervals, AssignmentTimer};
 use super::records::Change;
 use super::subscriptions::{SubscribedTopics, TopicNames};
 use super::{Client, Group, GroupContext, GroupError};
 use crate::coordinator::{Record, Topics};
-use crate::protocol::{DecodeError, ErrorCode, Uuid};
-use crate::stats::limits::Limit;
-pub(super) use members::{Commit, Sender, check_identity, fenced_instance, unknown_instance, unknown_member};
 
 /// The member epoch sent to leave the group. A static member that intends to return sends `STATIC_LEAVE_EPOCH`.
 pub(super) const LEAVE_EPOCH: i32 = -1;

@@ -4,15 +4,15 @@
 //! processed. Invariant: a rejected request leaves the groups unchanged.
 
 use bytes::Bytes;
+use engine_runtime::memory::heap::{block_bytes, entry_bytes, node_bytes, shared_bytes};
+use engine_runtime::stats::limits::Limit;
+use wire::protocol::ErrorCode;
 
 use super::read_only::WriteScope;
 use super::share::requests::ShareGroupRequest;
 use super::sizes::GroupSize;
 use super::{Client, Group, GroupCoordinator, GroupRequest};
 use crate::coordinator::{Context, Step, Ticket};
-use crate::memory::heap::{block_bytes, entry_bytes, node_bytes, shared_bytes};
-use crate::protocol::ErrorCode;
-use crate::stats::limits::Limit;
 
 /// The most memory that a request can add to a group besides its data and the assignment, in bytes. It covers one new
 /// member with the longest client id.

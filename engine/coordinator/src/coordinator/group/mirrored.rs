@@ -5,11 +5,12 @@
 
 use std::num::NonZeroU64;
 
+use engine_runtime::link::field::fields;
+use wire::protocol::{ErrorCode, Uuid};
+
 use super::{Group, GroupCoordinator, GroupReply};
 use crate::coordinator::offsets::{CommittedOffset, FetchedOffset, record_bytes};
 use crate::coordinator::{Context, Reply, Step};
-use crate::link::field::fields;
-use crate::protocol::{ErrorCode, Uuid};
 
 /// Some offsets of one group in one topic, as one round has read them.
 #[derive(Debug, Clone, PartialEq, Eq)]

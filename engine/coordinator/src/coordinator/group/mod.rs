@@ -48,33 +48,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
-use super::offsets::Offsets;
-use super::snapshots::SnapshotScheduler;
-use super::{Context, Reply, Step, Ticket};
-use crate::memory::heap::release_if_empty;
-use crate::protocol::messages::consumer_group_describe::DescribedGroup as DescribedConsumerGroup;
-use crate::protocol::messages::consumer_group_heartbeat::{
-    ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
-};
-use crate::protocol::messages::delete_groups::DeletableGroupResult;
-use crate::protocol::messages::describe_groups::DescribedGroup;
-use crate::protocol::messages::heartbeat::HeartbeatRequest;
-use crate::protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
-use crate::protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse, MemberResponse};
-use crate::protocol::messages::list_groups::ListedGroup;
-use crate::protocol::messages::offset_commit::{OffsetCommitRequest, OffsetCommitResponse};
-use crate::protocol::messages::offset_delete::{OffsetDeleteRequest, OffsetDeleteResponse};
-use crate::protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchResponseGroup};
-use crate::protocol::messages::streams_group_describe::DescribedGroup as DescribedStreamsGroup;
-use crate::protocol::messages::streams_group_heartbeat::StreamsGroupHeartbeatRequest;
-use crate::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
-use crate::protocol::messages::txn_offset_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
-use crate::protocol::{ErrorCode, Uuid};
 use baselines::{BaselineOffsets, Baselines};
 use classic::ClassicGroup;
 use config::GroupConfig;
 use consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex, check_regex};
 use consumer::{Consumer, ConsumerGroup};
+use engine_runtime::memory::heap::release_if_empty;
 use membership::{MEMBER_RECORD_OVERHEAD_BYTES, Membership, Protocol, check_record_size};
 use positions::GroupPositions;
 use share::ShareGroup;
@@ -82,6 +61,28 @@ use share::requests::{ShareGroupReply, ShareGroupRequest};
 use sizes::{GroupSize, GroupSizes};
 use snapshot::SnapshotCursor;
 use streams::{StreamsGroup, StreamsHeartbeatReply};
+use wire::protocol::messages::consumer_group_describe::DescribedGroup as DescribedConsumerGroup;
+use wire::protocol::messages::consumer_group_heartbeat::{
+    ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
+};
+use wire::protocol::messages::delete_groups::DeletableGroupResult;
+use wire::protocol::messages::describe_groups::DescribedGroup;
+use wire::protocol::messages::heartbeat::HeartbeatRequest;
+use wire::protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
+use wire::protocol::messages::leave_group::{LeaveGroupRequest, LeaveGroupResponse, MemberResponse};
+use wire::protocol::messages::list_groups::ListedGroup;
+use wire::protocol::messages::offset_commit::{OffsetCommitRequest, OffsetCommitResponse};
+use wire::protocol::messages::offset_delete::{OffsetDeleteRequest, OffsetDeleteResponse};
+use wire::protocol::messages::offset_fetch::{OffsetFetchRequestGroup, OffsetFetchResponseGroup};
+use wire::protocol::messages::streams_group_describe::DescribedGroup as DescribedStreamsGroup;
+use wire::protocol::messages::streams_group_heartbeat::StreamsGroupHeartbeatRequest;
+use wire::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
+use wire::protocol::messages::txn_offset_commit::{TxnOffsetCommitRequest, TxnOffsetCommitResponse};
+use wire::protocol::{ErrorCode, Uuid};
+
+use super::offsets::Offsets;
+use super::snapshots::SnapshotScheduler;
+use super::{Context, Reply, Step, Ticket};
 
 /// The total memory of the groups whose timers one step handles, in bytes. It limits the work and the replies.
 const MAX_TICK_BYTES: usize = 4 << 20;

@@ -3,26 +3,27 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use engine_runtime::limits::{INCREMENTAL_STEP_BYTES, SNAPSHOT_STEP_ITEMS};
+use wire::protocol::messages::offset_commit::{
+    OffsetCommitRequest, OffsetCommitRequestTopic, OffsetCommitResponse, OffsetCommitResponsePartition,
+    OffsetCommitResponseTopic,
+};
+use wire::protocol::messages::offset_delete::{
+    OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
+};
+use wire::protocol::messages::offset_fetch::{
+    OffsetFetchRequestGroup, OffsetFetchResponseGroup, OffsetFetchResponsePartitions, OffsetFetchResponseTopics,
+};
+use wire::protocol::messages::txn_offset_commit::{
+    TxnOffsetCommitRequest, TxnOffsetCommitResponse, TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
+};
+use wire::protocol::{ErrorCode, Uuid};
+
 use super::classic::ClassicGroup;
 use super::membership::Commit;
 use super::{Group, GroupCoordinator, GroupReply, GroupRequest};
 use crate::coordinator::offsets::{CommittedOffset, FetchedOffset, record_bytes};
 use crate::coordinator::{Context, Producer, Reply, Step, Topics};
-use crate::limits::{INCREMENTAL_STEP_BYTES, SNAPSHOT_STEP_ITEMS};
-use crate::protocol::messages::offset_commit::{
-    OffsetCommitRequest, OffsetCommitRequestTopic, OffsetCommitResponse, OffsetCommitResponsePartition,
-    OffsetCommitResponseTopic,
-};
-use crate::protocol::messages::offset_delete::{
-    OffsetDeleteRequest, OffsetDeleteResponse, OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
-};
-use crate::protocol::messages::offset_fetch::{
-    OffsetFetchRequestGroup, OffsetFetchResponseGroup, OffsetFetchResponsePartitions, OffsetFetchResponseTopics,
-};
-use crate::protocol::messages::txn_offset_commit::{
-    TxnOffsetCommitRequest, TxnOffsetCommitResponse, TxnOffsetCommitResponsePartition, TxnOffsetCommitResponseTopic,
-};
-use crate::protocol::{ErrorCode, Uuid};
 
 /// First OffsetCommit version that supports member epochs and GROUP_ID_NOT_FOUND.
 const MEMBER_EPOCH_COMMIT_VERSION: i16 = 9;

@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::ops::Bound;
 
+use engine_runtime::ids::PartitionId;
+use wire::protocol::Uuid;
+
 use super::baselines::Baseline;
 use super::{Group, GroupCoordinator};
 use crate::coordinator::Topics;
 use crate::coordinator::offsets::FetchedOffset;
-use crate::ids::PartitionId;
-use crate::protocol::Uuid;
 
 /// A group's state, and the partitions that it consumes.
 #[derive(Debug, Clone, PartialEq)]

@@ -4,10 +4,11 @@
 //! Members keep their sessions and read-only requests are served. A request that would write a record is rejected, and
 //! a timeout that would write one is postponed. Invariant: a rejected request leaves the groups unchanged.
 
+use wire::protocol::ErrorCode;
+
 use super::share::requests::ShareGroupRequest;
 use super::{Group, GroupCoordinator, GroupRequest};
 use crate::coordinator::{Context, Step, Ticket};
-use crate::protocol::ErrorCode;
 
 /// How much of the group coordinator's state a request may modify. Used to decide whether the request can run when
 /// memory or disk space is short.

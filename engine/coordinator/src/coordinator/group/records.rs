@@ -5,9 +5,9 @@
 //! and `Specific` of a [`Protocol`](super::membership::Protocol).
 
 use bytes::Bytes;
+use wire::protocol::value::encode_value;
 
 use super::membership::{CurrentAssignment, MemberMetadata, Partitions};
-use crate::protocol::value::encode_value;
 
 /// A change to a group, stored as one log record.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,7 +54,7 @@ pub(super) fn member_keys_bytes(group: &str, member: &str) -> usize {
 pub(super) const STRINGS_FIT: &str = "group strings came from requests, so they fit in a record";
 
 /// Encodes a record value at version 0.
-pub(super) fn value<'a, V: crate::protocol::Message<'a>>(value: &V) -> Option<Bytes> {
+pub(super) fn value<'a, V: wire::protocol::Message<'a>>(value: &V) -> Option<Bytes> {
     Some(encode_value(value, 0).expect(STRINGS_FIT))
 }
 
@@ -117,10 +117,10 @@ macro_rules! impl_change_codec {
         // The block keeps the imports and helper functions out of the calling module.
         const _: () = {
             use bytes::Bytes;
+            use wire::protocol::value::{decode_key, decode_value, encode_key};
+            use wire::protocol::{DecodeError, RecordData};
             use $crate::coordinator::Record;
             use $crate::coordinator::group::records::{STRINGS_FIT, value};
-            use $crate::protocol::value::{decode_key, decode_value, encode_key};
-            use $crate::protocol::{DecodeError, RecordData};
 
             fn group_key(group: &str) -> Bytes {
                 encode_key(&$group_key { group_id: group.into() }).expect(STRINGS_FIT)
@@ -266,7 +266,7 @@ macro_rules! impl_conversions {
             kind: i16,
             key: &[u8],
             value: Option<&[u8]>,
-        ) -> Result<Option<(String, Change)>, $crate::protocol::DecodeError> {
+        ) -> Result<Option<(String, Change)>, wire::protocol::DecodeError> {
             Change::read(kind, key, value)
         }
     };

@@ -1,5 +1,11 @@
 //! Rebuilds the groups and their offsets from the records of the coordinator's log.
 
+use wire::protocol::data::{
+    ConsumerGroupPartitionMetadataKey, GroupBaselineKey, GroupMetadataKey, LegacyOffsetCommitKey, OffsetCommitKey,
+};
+use wire::protocol::value::{decode_key, record_type};
+use wire::protocol::{DecodeError, RecordData};
+
 use super::classic::ClassicGroup;
 use super::consumer::Consumer;
 use super::membership::{Membership, Protocol};
@@ -8,11 +14,6 @@ use super::share::Share;
 use super::streams::Streams;
 use super::{Group, GroupCoordinator};
 use crate::coordinator::{Producer, Record};
-use crate::protocol::data::{
-    ConsumerGroupPartitionMetadataKey, GroupBaselineKey, GroupMetadataKey, LegacyOffsetCommitKey, OffsetCommitKey,
-};
-use crate::protocol::value::{decode_key, record_type};
-use crate::protocol::{DecodeError, RecordData};
 
 impl GroupCoordinator {
     /// Applies one record of the log.

@@ -15,6 +15,18 @@ pub mod offsets;
 pub(crate) mod records;
 pub mod requests;
 
+use engine_runtime::stats::limits::Limit;
+use offsets::{Initialization, StatePartitions};
+use records::{Change, ShareChange};
+use wire::protocol::messages::share_group_describe::{
+    Assignment as DescribedAssignment, DescribedGroup, Member as DescribedMember, TopicPartitions,
+};
+use wire::protocol::messages::share_group_heartbeat::{
+    Assignment as HeartbeatAssignment, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
+    TopicPartitions as HeartbeatPartitions,
+};
+use wire::protocol::{ErrorCode, Uuid};
+
 use super::assignor::Assignment;
 use super::config::{GroupConfig, MembershipConfig};
 use super::interval::AssignmentIntervals;
@@ -22,17 +34,6 @@ use super::membership::{self, Membership, Protocol, fail};
 use super::records::{impl_conversions, list_partitions};
 use super::{Client, Group, GroupContext, GroupError};
 use crate::coordinator::Topics;
-use crate::protocol::messages::share_group_describe::{
-    Assignment as DescribedAssignment, DescribedGroup, Member as DescribedMember, TopicPartitions,
-};
-use crate::protocol::messages::share_group_heartbeat::{
-    Assignment as HeartbeatAssignment, ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse,
-    TopicPartitions as HeartbeatPartitions,
-};
-use crate::protocol::{ErrorCode, Uuid};
-use crate::stats::limits::Limit;
-use offsets::{Initialization, StatePartitions};
-use records::{Change, ShareChange};
 
 /// The membership and assignments of a share group.
 pub(crate) type ShareGroup = Membership<Share>;

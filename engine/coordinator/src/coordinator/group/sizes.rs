@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use engine_runtime::stats::limits::Limit;
+
 use super::Group;
-use crate::stats::limits::Limit;
 
 /// The limit that applies to a group's type, and the group's number of members.
 pub(super) type GroupSize = (Limit, usize);

@@ -19,20 +19,21 @@ mod topology;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::config::{GroupConfig, MembershipConfig};
-use super::interval::AssignmentIntervals;
-use super::membership::{self, Membership, Partitions, Protocol, extend_hash, topics_hash};
-use super::records::impl_conversions;
-use super::{Group, GroupContext};
-use crate::memory::heap::{block_bytes, map_bytes, named_bytes, release_if_empty, shared_bytes};
-use crate::protocol::Uuid;
-use crate::stats::limits::Limit;
+use engine_runtime::memory::heap::{block_bytes, map_bytes, named_bytes, release_if_empty, shared_bytes};
+use engine_runtime::stats::limits::Limit;
 pub(super) use growth::max_growth;
 pub use heartbeat::StreamsHeartbeatReply;
 use plan::Plan;
 pub use plan::{InternalTopic, Status};
 use records::{Change, StreamsChange};
 use topology::Topology;
+use wire::protocol::Uuid;
+
+use super::config::{GroupConfig, MembershipConfig};
+use super::interval::AssignmentIntervals;
+use super::membership::{self, Membership, Partitions, Protocol, extend_hash, topics_hash};
+use super::records::impl_conversions;
+use super::{Group, GroupContext};
 
 /// The most standby tasks for one task, whatever the configs say. It limits the records of one assignment.
 const MAX_STANDBY_REPLICAS: usize = 6;

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use engine_runtime::limits::{MAX_GROUP_SUBSCRIPTIONS, MAX_GROUP_TOPICS};
+use engine_runtime::memory::heap::{block_bytes, map_bytes, release_if_empty, shared_bytes};
+use wire::protocol::ErrorCode;
+
 use super::GroupError;
-use crate::limits::{MAX_GROUP_SUBSCRIPTIONS, MAX_GROUP_TOPICS};
-use crate::memory::heap::{block_bytes, map_bytes, release_if_empty, shared_bytes};
-use crate::protocol::ErrorCode;
 
 /// Memory that is charged for each name in a member's subscription, besides the name. An assignor or a description of
 /// the group needs that much while it runs.

@@ -1,16 +1,17 @@
 //! Tests of the group coordinator through its interface: they send requests, check replies and records, and check again
 //! after log replay.
 
+use engine_runtime::limits::INCREMENTAL_STEP_BYTES;
+use wire::protocol::Uuid;
+use wire::protocol::messages::join_group::JoinGroupRequestProtocol;
+use wire::protocol::messages::leave_group::MemberIdentity;
+use wire::protocol::messages::offset_commit::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
+use wire::protocol::messages::offset_delete::{OffsetDeleteRequestPartition, OffsetDeleteRequestTopic};
+use wire::protocol::messages::sync_group::SyncGroupRequestAssignment;
+
 use super::*;
 use crate::coordinator::test_topics::TestTopics;
 use crate::coordinator::{Producer, Record, TopicInfo};
-use crate::limits::INCREMENTAL_STEP_BYTES;
-use crate::protocol::Uuid;
-use crate::protocol::messages::join_group::JoinGroupRequestProtocol;
-use crate::protocol::messages::leave_group::MemberIdentity;
-use crate::protocol::messages::offset_commit::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
-use crate::protocol::messages::offset_delete::{OffsetDeleteRequestPartition, OffsetDeleteRequestTopic};
-use crate::protocol::messages::sync_group::SyncGroupRequestAssignment;
 
 mod classic;
 mod consumer;
@@ -194,7 +195,7 @@ impl Harness {
     }
 
     pub(in crate::coordinator::group) fn committed(&mut self, group: &str) -> (i64, ErrorCode) {
-        let topics = vec![crate::protocol::messages::offset_fetch::OffsetFetchRequestTopics {
+        let topics = vec![wire::protocol::messages::offset_fetch::OffsetFetchRequestTopics {
             name: "t".into(),
             partition_indexes: vec![0],
             ..Default::default()
@@ -213,7 +214,7 @@ impl Harness {
 
     /// Sends an OffsetFetch request that lists the same partition `times` times.
     pub(in crate::coordinator::group) fn fetch_repeated(&mut self, group: &str, times: usize) -> ErrorCode {
-        let topics = vec![crate::protocol::messages::offset_fetch::OffsetFetchRequestTopics {
+        let topics = vec![wire::protocol::messages::offset_fetch::OffsetFetchRequestTopics {
             name: "t".into(),
             partition_indexes: vec![0; times],
             ..Default::default()

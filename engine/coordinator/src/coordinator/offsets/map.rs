@@ -5,8 +5,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use engine_runtime::memory::heap::{block_bytes, entry_bytes, node_bytes, shared_bytes};
+
 use super::{StoredOffset, record_bytes};
-use crate::memory::heap::{block_bytes, entry_bytes, node_bytes, shared_bytes};
 
 /// A group id or topic name. The indexes of the offsets share one copy.
 pub(super) type Name = Arc<str>;

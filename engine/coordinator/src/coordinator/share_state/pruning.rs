@@ -11,13 +11,14 @@
 
 use std::collections::BTreeMap;
 
+use engine_runtime::limits::INCREMENTAL_STEP_BYTES;
+use wire::protocol::data::ShareSnapshotKey;
+use wire::protocol::value::{decode_key, record_type};
+use wire::protocol::{DecodeError, RecordData};
+
 use super::state::{Batch, ShareState};
 use super::{ShareConfig, ShareCoordinator, SharePartitionKey};
 use crate::coordinator::{Context, Step};
-use crate::limits::INCREMENTAL_STEP_BYTES;
-use crate::protocol::data::ShareSnapshotKey;
-use crate::protocol::value::{decode_key, record_type};
-use crate::protocol::{DecodeError, RecordData};
 
 /// Tracks which records at the start of the share coordinator's log are obsolete, and when to delete them.
 #[derive(Debug, Default)]

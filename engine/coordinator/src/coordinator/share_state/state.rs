@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
+use wire::protocol::data::share_snapshot_value::{self, ShareSnapshotValue};
+use wire::protocol::data::share_update_value::{self, ShareUpdateValue};
+use wire::protocol::data::{ShareSnapshotKey, ShareUpdateKey};
+use wire::protocol::messages::{read_share_group_state, write_share_group_state};
+use wire::protocol::value::{encode_key, encode_value};
+
 use super::{SharePartitionKey, UNKNOWN, completed_from_field};
 use crate::coordinator::Record;
-use crate::protocol::data::share_snapshot_value::{self, ShareSnapshotValue};
-use crate::protocol::data::share_update_value::{self, ShareUpdateValue};
-use crate::protocol::data::{ShareSnapshotKey, ShareUpdateKey};
-use crate::protocol::messages::{read_share_group_state, write_share_group_state};
-use crate::protocol::value::{encode_key, encode_value};
 
 /// A range of offsets with the same delivery state and delivery count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

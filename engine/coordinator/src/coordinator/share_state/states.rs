@@ -4,9 +4,10 @@
 
 use std::collections::BTreeMap;
 
+use engine_runtime::memory::heap::{block_bytes, map_bytes, shared_bytes, tree_bytes};
+
 use super::SharePartitionKey;
 use super::state::{Batch, ShareState};
-use crate::memory::heap::{block_bytes, map_bytes, shared_bytes, tree_bytes};
 
 /// Share partition states by key, with their total size.
 #[derive(Debug, Default, PartialEq)]

@@ -17,15 +17,16 @@ use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::snapshots::{SnapshotProgress, SnapshotScheduler};
-use super::{Context, Markers, Producer, Record, Reply, Step, Ticket};
-use crate::limits::{SNAPSHOT_STEP_BYTES, SNAPSHOT_STEP_ITEMS};
-use crate::memory::heap::entry_bytes;
-use crate::protocol::data::TransactionLogKey;
-use crate::protocol::value::{decode_key, record_type};
-use crate::protocol::{DecodeError, ErrorCode};
+use engine_runtime::limits::{SNAPSHOT_STEP_BYTES, SNAPSHOT_STEP_ITEMS};
+use engine_runtime::memory::heap::entry_bytes;
 use state::{LAST_EPOCH, NO_EPOCH, Partitions, RECORD_TYPE, State, Transaction, tombstone};
 use table::{TransactionTable, partitions_bytes};
+use wire::protocol::data::TransactionLogKey;
+use wire::protocol::value::{decode_key, record_type};
+use wire::protocol::{DecodeError, ErrorCode};
+
+use super::snapshots::{SnapshotProgress, SnapshotScheduler};
+use super::{Context, Markers, Producer, Record, Reply, Step, Ticket};
 
 /// Interval between scans for expired transactional ids.
 const EXPIRY_INTERVAL_MS: u64 = 3_600_000;

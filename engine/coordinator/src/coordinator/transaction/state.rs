@@ -13,11 +13,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use wire::protocol::data::transaction_log_value::PartitionsSchema;
+use wire::protocol::data::{TransactionLogKey, TransactionLogValue};
+use wire::protocol::value::{decode_value, encode_key, encode_value};
+use wire::protocol::{DecodeError, RecordData, Str};
+
 use super::super::{Producer, Record};
-use crate::protocol::data::transaction_log_value::PartitionsSchema;
-use crate::protocol::data::{TransactionLogKey, TransactionLogValue};
-use crate::protocol::value::{decode_value, encode_key, encode_value};
-use crate::protocol::{DecodeError, RecordData, Str};
 
 /// The producer epoch value that means "no epoch has been assigned".
 pub(crate) const NO_EPOCH: i16 = -1;

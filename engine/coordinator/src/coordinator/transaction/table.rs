@@ -14,9 +14,10 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::ops::Bound::{self, Excluded, Included, Unbounded};
 
+use engine_runtime::memory::heap::{block_bytes, entry_bytes, named_bytes, tree_bytes};
+
 use super::state::{Partitions, State, Transaction};
 use crate::coordinator::Producer;
-use crate::memory::heap::{block_bytes, entry_bytes, named_bytes, tree_bytes};
 
 /// A block that grows beyond this many bytes is split in half. Rewriting a block takes about a microsecond.
 const MAX_BLOCK_BYTES: usize = 1024;

@@ -239,7 +239,7 @@ impl World {
 #[test]
 fn transitions_match_golden_file() {
     let mut world = World::new();
-    crate::golden::check(include_str!("golden.txt"), |line| {
+    engine_runtime::golden::check(include_str!("golden.txt"), |line| {
         if line == "another id" {
             world = World::new();
             return Vec::new();

@@ -1,10 +1,11 @@
 //! Locks records for members, and passes over the offsets that cannot be delivered.
 
+use engine_runtime::limits::SHARE_REDELIVERY_BATCH;
+
 use super::{
     AcquireMode, Acquired, FetchedBatches, InFlightEntry, RecordState, SharePartition, SharePartitionConfig, Span,
     Status,
 };
-use crate::limits::SHARE_REDELIVERY_BATCH;
 
 impl SharePartition {
     /// Locks the available records in `fetched` for `member` and returns their ranges.

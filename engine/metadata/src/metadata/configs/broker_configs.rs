@@ -13,11 +13,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock};
 
+use engine_runtime::link::field::variants;
+use engine_runtime::version::Version;
+
 pub use self::table::INTERNAL_CONFIGS;
 use super::topic_configs::{self, TOPIC_CONFIGS, TopicConfigDef};
 use super::{ConfigDef, ConfigType as T, list};
-use crate::link::field::variants;
-use crate::version::Version;
 
 /// Whether, and at which scope, a broker config can be changed at runtime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -11,8 +11,8 @@ pub mod reference;
 pub mod resource_configs;
 pub mod topic_configs;
 
-use crate::link::field::variants;
-use crate::protocol::decoder::MAX_STRING_BYTES;
+use engine_runtime::link::field::variants;
+use wire::protocol::decoder::MAX_STRING_BYTES;
 
 /// Maximum length of a config value set by a request, including the result of an APPEND. This is the longest string
 /// that fits in a response.

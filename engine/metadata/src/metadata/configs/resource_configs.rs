@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 
+use engine_runtime::link::field::variants;
+
 use super::broker_configs::BrokerValues;
 use super::{ConfigDef, ConfigType as T, Constraint as V, Description, configs};
-use crate::link::field::variants;
 use crate::metadata::dead_letters;
 
 /// A config resource type other than topic or broker. The discriminants are the codes of Kafka's `ConfigResource.Type`.

@@ -8,8 +8,9 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::str::FromStr;
 
+use wire::record::Codec;
+
 use super::{ConfigDef, ConfigType as T, Constraint as V, Description, configs, list};
-use crate::record::Codec;
 
 /// The config that sets when produce requests are acknowledged: `flushed` once the records are on stable storage,
 /// `relaxed` before that.

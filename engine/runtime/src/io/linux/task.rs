@@ -10,9 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, Wake, Waker};
 
+use wire::costs::time_poll;
+
 use super::remote_waker::RemoteWaker;
 use super::{Core, TaskGuard};
-use crate::costs::time_poll;
 use crate::io::system::thread_cpu_ns;
 use crate::io::{Class, LocalFuture};
 

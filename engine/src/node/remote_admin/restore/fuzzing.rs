@@ -5,31 +5,33 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use futures_lite::future::block_on;
-
-use super::{Backup, StoredPartition, offsets, procedure, settings, topic_request};
-use crate::controller::{Controller, ControllerRequest, MetadataLimits};
-use crate::io::YieldBudget;
-use crate::log::PartitionId;
-use crate::log::maintenance::log_state::LogState;
-use crate::log::producers::aborted::AbortedTransaction;
-use crate::metadata::acls::{AclBinding, AclRule, Operation, PatternType, Permission, ResourcePattern, ResourceType};
-use crate::metadata::brokers::Broker;
-use crate::metadata::configs::resource_configs::ResourceKind;
-use crate::metadata::configs::topic_configs::TopicConfig;
-use crate::metadata::quotas::{EntityType, PRODUCER_BYTE_RATE};
-use crate::metadata::records::encode_all;
-use crate::metadata::{MetadataRecord, Settings};
-use crate::protocol::Uuid;
-use crate::record::{BatchBuilder, batches};
-use crate::remote::backup::{
+use engine_control::controller::{Controller, ControllerRequest, MetadataLimits};
+use engine_metadata::metadata::acls::{
+    AclBinding, AclRule, Operation, PatternType, Permission, ResourcePattern, ResourceType,
+};
+use engine_metadata::metadata::brokers::Broker;
+use engine_metadata::metadata::configs::resource_configs::ResourceKind;
+use engine_metadata::metadata::configs::topic_configs::TopicConfig;
+use engine_metadata::metadata::quotas::{EntityType, PRODUCER_BYTE_RATE};
+use engine_metadata::metadata::records::encode_all;
+use engine_metadata::metadata::{MetadataRecord, Settings};
+use engine_runtime::io::YieldBudget;
+use engine_storage::log::PartitionId;
+use engine_storage::log::maintenance::log_state::LogState;
+use engine_storage::log::producers::aborted::AbortedTransaction;
+use engine_storage::remote::backup::{
     self, BrokerDefaults, Contents, Dated, Position, SavedMetadata, SavedOffset, SavedOffsets, SavedTopic,
 };
-use crate::remote::index::{ObjectIndex, RemoteChecksumRange, parse_state};
-use crate::remote::manifest::{BatchId, Checksum, CrossingTransaction, Entry, Manifest, Outcome, unseal};
-use crate::remote::names::{self, RoundId};
-use crate::remote::retention::{RetentionPolicy, as_unit};
-use crate::remote::settings::{SavedSetting, describe};
+use engine_storage::remote::index::{ObjectIndex, RemoteChecksumRange, parse_state};
+use engine_storage::remote::manifest::{BatchId, Checksum, CrossingTransaction, Entry, Manifest, Outcome, unseal};
+use engine_storage::remote::names::{self, RoundId};
+use engine_storage::remote::retention::{RetentionPolicy, as_unit};
+use engine_storage::remote::settings::{SavedSetting, describe};
+use futures_lite::future::block_on;
+use wire::protocol::Uuid;
+use wire::record::{BatchBuilder, batches};
+
+use super::{Backup, StoredPartition, offsets, procedure, settings, topic_request};
 
 const ID: PartitionId = PartitionId { topic_id: Uuid([7; 16]), partition: 0 };
 const ROUND: RoundId = RoundId { sequence: 9, nonce: 1 };

@@ -8,26 +8,26 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
+use engine_coordinator::coordinator::{CoordinatorKind, Reply, Request};
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::acls::{Operation, ResourceType};
+use engine_metadata::metadata::image::Topic;
+use engine_runtime::io::YieldBudget;
+use engine_storage::remote::backup::{self, BrokerDefaults, MAX_OFFSETS_RETENTION_MS, SavedOffset, SavedOffsets};
+use engine_storage::remote::client::MAX_PARSED_BYTES;
+use engine_storage::remote::manifest::seal;
+use engine_storage::remote::settings::shorten;
+use engine_storage::remote::validation::parse_json;
 use serde::{Deserialize, Serialize};
+use wire::protocol::messages::offset_commit::{
+    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use super::super::{Caller, RemoteAdmin, invalid, stopping};
 use super::{check_cluster_id, image_at};
-use crate::coordinator::group::{GroupReply, GroupRequest};
-use crate::coordinator::{CoordinatorKind, Reply, Request};
-use crate::io::YieldBudget;
-use crate::metadata::MetadataImage;
-use crate::metadata::acls::{Operation, ResourceType};
-use crate::metadata::image::Topic;
 use crate::node::coordinators;
-use crate::protocol::messages::offset_commit::{
-    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
-};
-use crate::protocol::{ApiError, ErrorCode, Uuid};
-use crate::remote::backup::{self, BrokerDefaults, MAX_OFFSETS_RETENTION_MS, SavedOffset, SavedOffsets};
-use crate::remote::client::MAX_PARSED_BYTES;
-use crate::remote::manifest::seal;
-use crate::remote::settings::shorten;
-use crate::remote::validation::parse_json;
 
 const MAX_UNITS_PER_STEP: usize = 256;
 /// How long a step that has achieved nothing waits before it responds.

@@ -7,6 +7,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use engine_control::controller::topics::MAX_PARTITIONS_PER_REQUEST;
+use engine_metadata::metadata::MetadataRecord;
+use engine_metadata::metadata::acls::{Permission, ResourceType};
+use engine_metadata::metadata::configs::topic_configs::{self, RegistryOwner};
+use engine_metadata::metadata::remote::RemotePointer;
+use engine_storage::remote::backup::{Dated, Position, SavedTopic, time_of};
+use engine_storage::remote::names::TOPICS;
+use engine_storage::remote::retention::{RetentionPolicy, as_unit, preserving_configs};
+use engine_storage::remote::settings::{SavedSetting, describe, shorten};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
@@ -14,18 +23,9 @@ use sha2::{Digest, Sha256};
 use super::offsets::{OffsetsOutcome, OffsetsStep, RETRY_DELAY};
 use super::settings::{SettingsOutcome, cluster_configs};
 use super::{Backup, Configs, FinishStep, RestoreStep, StoredPartition, StoredPartitions};
-use crate::controller::topics::MAX_PARTITIONS_PER_REQUEST;
-use crate::metadata::MetadataRecord;
-use crate::metadata::acls::{Permission, ResourceType};
-use crate::metadata::configs::topic_configs::{self, RegistryOwner};
-use crate::metadata::remote::RemotePointer;
 use crate::node::remote_admin::RemoteRequest;
 use crate::node::remote_admin::schemas::SchemasOutcome;
 use crate::node::schema_log;
-use crate::remote::backup::{Dated, Position, SavedTopic, time_of};
-use crate::remote::names::TOPICS;
-use crate::remote::retention::{RetentionPolicy, as_unit, preserving_configs};
-use crate::remote::settings::{SavedSetting, describe, shorten};
 
 /// The size after which a step takes no further settings.
 const SETTINGS_STEP_BYTES: usize = 64 << 10;

@@ -5,21 +5,21 @@
 
 use std::collections::BTreeMap;
 
+use engine_control::controller::alter::SET;
+use engine_control::controller::quotas::QuotaAlteration;
+use engine_control::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest};
+use engine_metadata::metadata::acls::{CLUSTER_NAME, Operation, Permission, ResourceType};
+use engine_metadata::metadata::configs::resource_configs::ResourceKind;
+use engine_metadata::metadata::{MetadataImage, MetadataRecord, is_internal};
+use engine_runtime::io::{BYTES_PER_COST, YieldBudget};
+use engine_storage::remote::backup::{Milestone, Progress};
+use engine_storage::remote::retention::preserving_configs;
+use engine_storage::remote::settings::{SavedSetting, describe, shorten};
 use serde::{Deserialize, Serialize};
+use wire::protocol::{ApiError, ErrorCode};
 
 use super::super::{Caller, RemoteAdmin, stopping};
 use super::{Configs, inherited};
-use crate::controller::alter::SET;
-use crate::controller::quotas::QuotaAlteration;
-use crate::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest};
-use crate::io::{BYTES_PER_COST, YieldBudget};
-use crate::metadata::acls::{CLUSTER_NAME, Operation, Permission, ResourceType};
-use crate::metadata::configs::resource_configs::ResourceKind;
-use crate::metadata::{MetadataImage, MetadataRecord, is_internal};
-use crate::protocol::{ApiError, ErrorCode};
-use crate::remote::backup::{Milestone, Progress};
-use crate::remote::retention::preserving_configs;
-use crate::remote::settings::{SavedSetting, describe, shorten};
 
 /// The number of settings in one request to the controller.
 const SETTINGS_PER_REQUEST: usize = 500;

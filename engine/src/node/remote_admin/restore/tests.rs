@@ -1,14 +1,15 @@
 //! Pins the formats of the objects in the store, and the JSON of CorelogRemoteStorage.
 
+use engine_runtime::link::golden::{self, JsonSamples};
+use engine_runtime::version::Version;
+use engine_storage::remote::backup::{SavedOffsets, SavedSchemas};
+use engine_storage::remote::manifest::{has_other_format, seal, unseal};
+use engine_storage::remote::verify::Verified;
+
 use super::offsets::{OffsetsOutcome, Unit};
 use super::*;
-use crate::link::golden::{self, JsonSamples};
 use crate::node::remote_admin::schemas::SchemasOutcome;
 use crate::node::remote_admin::{AdoptionPlan, BrokerStatus, RemoteRequest};
-use crate::remote::backup::{SavedOffsets, SavedSchemas};
-use crate::remote::manifest::{has_other_format, seal, unseal};
-use crate::remote::verify::Verified;
-use crate::version::Version;
 
 #[test]
 fn the_json_of_stored_objects_matches_the_golden_file() {

@@ -10,15 +10,15 @@
 //! This module does no I/O.
 
 use bytes::{Buf, BufMut, Bytes};
+use engine_runtime::io::buffer::arena::{Arena, BlockId, Region};
+use engine_runtime::io::buffer::{BLOCK, Buffer, round_up};
+use engine_runtime::limits::{COMMIT_GROUP_BYTES, MIN_OVERSIZED_BYTES, is_plausible_count};
+use engine_runtime::version::FORMAT;
+use wire::protocol::Uuid;
+use wire::record::batch::{MIN_CRC_COMBINE_BYTES, batches};
+use wire::record::crc::{self, concatenated};
 
-use crate::io::buffer::arena::{Arena, BlockId, Region};
-use crate::io::buffer::{BLOCK, Buffer, round_up};
-use crate::limits::{COMMIT_GROUP_BYTES, MIN_OVERSIZED_BYTES, is_plausible_count};
 use crate::log::PartitionId;
-use crate::protocol::Uuid;
-use crate::record::batch::{MIN_CRC_COMBINE_BYTES, batches};
-use crate::record::crc::{self, concatenated};
-use crate::version::FORMAT;
 
 /// Magic number at the start of each journal write: the bytes "CLJG" on disk.
 const MAGIC: u32 = u32::from_le_bytes(*b"CLJG");

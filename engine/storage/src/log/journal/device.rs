@@ -20,11 +20,11 @@ use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::io::buffer::round_down;
-use crate::io::local::{Sender, oneshot};
-use crate::io::{Instant, Io};
-use crate::limits::SEGMENT_WRITE_BYTES;
-use crate::stats::DiskStats;
+use engine_runtime::io::buffer::round_down;
+use engine_runtime::io::local::{Sender, oneshot};
+use engine_runtime::io::{Instant, Io};
+use engine_runtime::limits::SEGMENT_WRITE_BYTES;
+use engine_runtime::stats::DiskStats;
 
 /// The minimum period over which the writes to a device are summed.
 const WINDOW: Duration = Duration::from_millis(100);

@@ -20,13 +20,14 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use super::commit_group::FILE_GROUPS_START;
-use super::{Journal, JournalState, file_name, lock};
-use crate::io::buffer::{BLOCK, Buffer};
-use crate::io::{Class, File, OpenMode};
-use crate::limits::{
+use engine_runtime::io::buffer::{BLOCK, Buffer};
+use engine_runtime::io::{Class, File, OpenMode};
+use engine_runtime::limits::{
     DELETION_STEP_BYTES, JOURNAL_FILE_STEP, JOURNAL_FILES, SEGMENT_WRITE_BYTES, max_ordinary_batch_bytes,
 };
+
+use super::commit_group::FILE_GROUPS_START;
+use super::{Journal, JournalState, file_name, lock};
 
 /// The shortest pause between two steps that free the space of a surplus file.
 const MIN_DELETION_PAUSE: Duration = Duration::from_millis(20);
@@ -497,13 +498,14 @@ impl Drop for LargeWaiter {
 
 #[cfg(test)]
 mod tests {
+    use engine_runtime::io::Io;
+    use engine_runtime::io::sim::{Faults, World};
+    use wire::protocol::Uuid;
+
     use super::*;
-    use crate::io::Io;
-    use crate::io::sim::{Faults, World};
     use crate::log::PartitionId;
     use crate::log::journal::commit_group::{Entry, EntryKind};
     use crate::log::journal::{DiskFailure, JournalConfig, JournalStart};
-    use crate::protocol::Uuid;
 
     const FILE_BYTES: u64 = 4 << 20;
 

@@ -11,9 +11,10 @@
 
 use std::time::Duration;
 
+use engine_runtime::io::Instant;
+use engine_runtime::limits::{JOURNAL_FILES, JOURNAL_FREE_SPACE_DIVISOR, max_ordinary_batch_bytes};
+
 use super::Journal;
-use crate::io::Instant;
-use crate::limits::{JOURNAL_FILES, JOURNAL_FREE_SPACE_DIVISOR, max_ordinary_batch_bytes};
 
 /// A journal requests larger files if its write rate fills a file in less than this time. A checkpoint is due after
 /// every second file, so small files would cause frequent checkpoints.

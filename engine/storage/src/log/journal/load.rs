@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::io::Instant;
+use engine_runtime::io::Instant;
 
 /// The minimum period over which the write rate is averaged.
 const WINDOW: Duration = Duration::from_millis(100);

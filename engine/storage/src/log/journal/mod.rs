@@ -28,23 +28,21 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use device::{Device, DurableWrite};
-use files::{AppendPurpose, FilePool, FullFile, LargeUse, LargeWaiter, SizedFile};
-use growth::Growth;
-use load::WriteLoad;
-
-use crate::io::buffer::arena::Arena;
-use crate::io::buffer::{BLOCK, round_up};
-use crate::io::local::Notify;
-use crate::io::{Class, File, Instant, Io, LocalFuture};
-use crate::limits::{
-    COMMIT_GROUP_BYTES, GROUPS_IN_FLIGHT, MIN_CONCURRENT_GROUP_BYTES, SEAL_AFTER, max_ordinary_batch_bytes,
-};
 use commit_group::{
     CommitGroup, CommitGroupBuilder, CommitGroupPosition, ENTRY_BYTES, Entry, FILE_GROUPS_START, FileHeader, FileSpan,
     Lineage,
 };
+use device::{Device, DurableWrite};
+use engine_runtime::io::buffer::arena::Arena;
+use engine_runtime::io::buffer::{BLOCK, round_up};
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Class, File, Instant, Io, LocalFuture};
+use engine_runtime::limits::{
+    COMMIT_GROUP_BYTES, GROUPS_IN_FLIGHT, MIN_CONCURRENT_GROUP_BYTES, SEAL_AFTER, max_ordinary_batch_bytes,
+};
+use files::{AppendPurpose, FilePool, FullFile, LargeUse, LargeWaiter, SizedFile};
+use growth::Growth;
+use load::WriteLoad;
 
 /// Bytes of write-ahead journal space reserved for recording new log start offsets. Record batches must leave this much
 /// unused in the last available journal file.

@@ -16,9 +16,9 @@ use std::cell::Cell;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::io::fault::{DiskFault, Exhausted};
-use crate::io::{Io, OpenMode};
-use crate::limits::{CHECKPOINT_RESERVE_BYTES, JOURNAL_FILES};
+use engine_runtime::io::fault::{DiskFault, Exhausted};
+use engine_runtime::io::{Io, OpenMode};
+use engine_runtime::limits::{CHECKPOINT_RESERVE_BYTES, JOURNAL_FILES};
 
 /// The name of the placeholder file.
 pub(crate) const NAME: &str = "reserve";

@@ -24,10 +24,19 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
+use engine_runtime::io::{BYTES_PER_COST, Io, SharedRateLimiter, YieldBudget};
+use engine_runtime::limits::{SEGMENT_WRITE_BYTES, disk_full_threshold};
+use engine_runtime::memory::{Class, MemoryBudget};
+use keys::OffsetMap;
+use throttle::Throttle;
+pub(crate) use throttle::ThrottleInputs;
+use unpacker::Unpacker;
+use wire::record::batch::{BatchView, batches, set_base_offset};
+use wire::record::control::parse_marker;
+use wire::record::retain::without_records;
+use wire::record::{CompressionError, Record, Retained, Unreadable};
 
 use super::scan::Scan;
-use crate::io::{BYTES_PER_COST, Io, SharedRateLimiter, YieldBudget};
-use crate::limits::{SEGMENT_WRITE_BYTES, disk_full_threshold};
 use crate::log::partition::activity::Activity;
 use crate::log::partition::config::CompactionConfig;
 use crate::log::partition::reader::{self, OpenSegments};
@@ -36,15 +45,6 @@ use crate::log::producers::aborted::AbortedTransaction;
 use crate::log::segment::chunk::Chunk;
 use crate::log::segment::trash::Trash;
 use crate::log::segment::{ActiveSegment, IndexWriteOutcome, Segment};
-use crate::memory::{Class, MemoryBudget};
-use crate::record::batch::{BatchView, batches, set_base_offset};
-use crate::record::control::parse_marker;
-use crate::record::retain::without_records;
-use crate::record::{CompressionError, Record, Retained, Unreadable};
-use keys::OffsetMap;
-use throttle::Throttle;
-pub(crate) use throttle::ThrottleInputs;
-use unpacker::Unpacker;
 
 /// The work selected for one compaction pass over a log.
 #[derive(Debug, Clone, PartialEq)]
@@ -586,7 +586,7 @@ impl<'a> CompactionPass<'a> {
         let clean = if batch.record_count() == 0 {
             // An earlier pass already emptied this batch.
             if is_last_of_producer { CleanedBatch::Whole } else { CleanedBatch::Nothing }
-        } else if crate::record::control::is_reset_marker(batch) {
+        } else if wire::record::control::is_reset_marker(batch) {
             // A replica that missed it would keep the producers of another cluster (mirroring M17).
             CleanedBatch::Whole
         } else if batch.attributes().is_control() {

@@ -7,9 +7,10 @@
 use std::io;
 
 use bytes::Bytes;
+use engine_runtime::io::Io;
+use wire::record::batch::batches;
 
 use super::truncation::producers_at;
-use crate::io::Io;
 use crate::log::Log;
 use crate::log::partition::SharedLog;
 use crate::log::partition::reader::OpenSegments;
@@ -17,7 +18,6 @@ use crate::log::producers::changes::ProducerChanges;
 use crate::log::producers::state::ProducerStates;
 use crate::log::recovery::append_times::{AppendTimeIndex, AppendTimes, TimeSpan};
 use crate::log::recovery::leader_epochs::LeaderEpochs;
-use crate::record::batch::batches;
 
 /// The leader epochs, the producer state and the append times before some offset of a log.
 #[derive(Debug, Clone, Default)]
@@ -143,7 +143,7 @@ impl LogState {
         use crate::log::producers::aborted::RevokedTransaction;
         let mut producers = ProducerStates::default();
         for (producer_id, offset) in [(7, 20), (8, 30)] {
-            let mut batch = crate::record::BatchBuilder::new().producer(producer_id, 0, 0).transactional(true);
+            let mut batch = wire::record::BatchBuilder::new().producer(producer_id, 0, 0).transactional(true);
             batch.append(5, None, None, &[]);
             batches(&batch.finish()).flatten().for_each(|batch| _ = producers.apply(&batch, offset));
         }
@@ -157,7 +157,7 @@ impl LogState {
 
     /// Uses a state that is valid before `end` and up to the leader epoch `epoch` as a log does that resumes there.
     pub fn exercise(mut self, end: i64, epoch: i32) {
-        use crate::record::control::{EndTransactionMarker, end_transaction_marker};
+        use wire::record::control::{EndTransactionMarker, end_transaction_marker};
         self.epochs.assign(epoch + 1, end);
         assert_eq!(self.epochs.end_of(epoch + 1, end), (epoch + 1, end));
         AppendTimeIndex::default().reset(&self.append_times, end);

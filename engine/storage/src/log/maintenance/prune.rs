@@ -8,8 +8,9 @@
 use std::io;
 use std::path::Path;
 
+use engine_runtime::io::{Instant, Io};
+
 use super::truncation;
-use crate::io::{Instant, Io};
 use crate::log::partition::activity::Activity;
 use crate::log::partition::directory::{self, PartitionMetadataFile};
 use crate::log::partition::open_files::OpenFileSlots;

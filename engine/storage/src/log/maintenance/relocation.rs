@@ -13,11 +13,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
+use engine_runtime::io::buffer::{BLOCK, round_down, round_up};
+use engine_runtime::io::fault::{self, DiskFault};
+use engine_runtime::io::{File, Io, OpenMode};
+use engine_runtime::limits::DISK_READ_BYTES;
+
 use super::prune;
-use crate::io::buffer::{BLOCK, round_down, round_up};
-use crate::io::fault::{self, DiskFault};
-use crate::io::{File, Io, OpenMode};
-use crate::limits::DISK_READ_BYTES;
 use crate::log::PartitionId;
 use crate::log::journal::DiskFailure;
 use crate::log::partition::activity::Activity;

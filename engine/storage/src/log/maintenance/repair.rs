@@ -13,16 +13,17 @@
 use std::io;
 use std::ops::Range;
 
-use crate::io::buffer::{Buffer, round_down, round_up};
-use crate::io::{File, Io, OpenMode};
+use engine_runtime::io::buffer::{Buffer, round_down, round_up};
+use engine_runtime::io::{File, Io, OpenMode};
+use wire::record::batch::batches;
+use wire::record::crc;
+
 use crate::log::LeaderEpochs;
 use crate::log::partition::open_files::OpenFileSlots;
 use crate::log::partition::reader::{self, OpenSegments};
 use crate::log::partition::{Log, SharedLog, drain};
 use crate::log::segment::offset_index::{self, ChecksumRange};
 use crate::log::segment::{self, ActiveSegment, Segment};
-use crate::record::batch::batches;
-use crate::record::crc;
 
 /// The result of checking the stored batches around an offset against the CRC in the segment's index.
 #[derive(Debug, PartialEq, Eq)]
@@ -233,9 +234,10 @@ fn with_active<T>(log: &SharedLog, segment: &Segment, act: impl FnOnce(&mut Acti
 
 #[cfg(test)]
 mod tests {
+    use wire::record::BatchBuilder;
+    use wire::record::batch::{set_base_offset, set_leader_epoch};
+
     use super::*;
-    use crate::record::BatchBuilder;
-    use crate::record::batch::{set_base_offset, set_leader_epoch};
 
     fn batch(base_offset: i64, epoch: i32, value: &[u8]) -> Vec<u8> {
         let mut builder = BatchBuilder::new();

@@ -16,10 +16,11 @@
 
 use std::ops::Range;
 
+use wire::record::batch::batches;
+
 use crate::log::partition::Log;
 use crate::log::partition::config::Retention;
 use crate::log::segment::Segment;
-use crate::record::batch::batches;
 
 /// A part of a log that retention deletes as a whole: one segment, or all batches not yet written to a segment.
 pub struct RetentionUnit {
@@ -181,7 +182,7 @@ fn undrained_part(log: &Log, newest_ms: i64) -> Option<RetentionUnit> {
 /// Lowers any receive time that lies in the future to `now_ms`, because it came from a wrong clock. Retention
 /// measures the age of records from the time the broker received them.
 fn clamp_receive_times(log: &mut Log, now_ms: i64) {
-    let now_s = crate::io::ceil_seconds(now_ms);
+    let now_s = engine_runtime::io::ceil_seconds(now_ms);
     log.change_ages(|received_s| received_s.min(now_s));
 }
 
@@ -213,11 +214,12 @@ impl Log {
 
 #[cfg(test)]
 mod tests {
+    use wire::protocol::Uuid;
+
     use super::*;
     use crate::log::PartitionId;
     use crate::log::partition::config::{LogConfig, TieringConfig};
     use crate::log::recovery::log_checkpoint::LogCheckpoint;
-    use crate::protocol::Uuid;
 
     const ID: PartitionId = PartitionId { topic_id: Uuid([7; 16]), partition: 0 };
 

@@ -6,14 +6,14 @@ use std::path::Path;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use engine_runtime::io::buffer::{BLOCK, round_up};
+use engine_runtime::io::{File, Io, OpenMode};
+use engine_runtime::limits::DISK_READ_BYTES;
+use wire::record::crc;
 
-use crate::io::buffer::{BLOCK, round_up};
-use crate::io::{File, Io, OpenMode};
-use crate::limits::DISK_READ_BYTES;
 use crate::log::partition::reader::OpenSegments;
 use crate::log::segment::offset_index::ChecksumRange;
 use crate::log::segment::{self, Segment};
-use crate::record::crc;
 
 /// Reads a segment from start to end and verifies its checksums.
 ///
@@ -117,15 +117,16 @@ fn corruption_error(at: String) -> io::Error {
 
 #[cfg(test)]
 mod tests {
+    use engine_runtime::io::buffer::Buffer;
+    use engine_runtime::io::sim::{Faults, World};
+    use engine_runtime::limits::{MIN_MEMORY_PER_CORE, segment_descriptors};
+    use engine_runtime::memory::MemoryBudget;
+    use wire::record::batch::{batches, set_base_offset};
+    use wire::record::{BatchBuilder, BatchView};
+
     use super::*;
-    use crate::io::buffer::Buffer;
-    use crate::io::sim::{Faults, World};
-    use crate::limits::{MIN_MEMORY_PER_CORE, segment_descriptors};
     use crate::log::segment::ActiveSegment;
     use crate::log::segment::chunk::Chunk;
-    use crate::memory::MemoryBudget;
-    use crate::record::batch::{batches, set_base_offset};
-    use crate::record::{BatchBuilder, BatchView};
 
     const DIR: &str = "/t-0";
     const BATCHES: i64 = 40;

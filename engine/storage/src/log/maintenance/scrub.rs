@@ -7,10 +7,11 @@
 use std::io;
 use std::ops::Range;
 
-use crate::io::buffer::Buffer;
-use crate::io::fault::DiskFault;
-use crate::io::{Io, OpenMode};
-use crate::limits::{DISK_READ_BYTES, SCRUB_BYTES};
+use engine_runtime::io::buffer::Buffer;
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::io::{Io, OpenMode};
+use engine_runtime::limits::{DISK_READ_BYTES, SCRUB_BYTES};
+
 use crate::log::partition::SharedLog;
 use crate::log::partition::reader::{self, OpenSegments};
 use crate::log::segment::offset_index::ChecksumRange;

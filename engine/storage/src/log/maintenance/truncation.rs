@@ -10,7 +10,7 @@
 //! from the checkpoint.
 //!
 //! The first dropped run may start with batches that must be kept, totalling less than
-//! [`crate::limits::CHECKSUM_RANGE_BYTES`]. They are appended again, in the same journal write as the truncation entry.
+//! [`engine_runtime::limits::CHECKSUM_RANGE_BYTES`]. They are appended again, in the same journal write as the truncation entry.
 //! The log then continues in a new segment.
 //!
 //! `engine/model/src/truncation.rs` specifies the rules that make this crash-safe, T1 to T9.
@@ -18,13 +18,14 @@
 use std::io;
 
 use bytes::{Bytes, BytesMut};
+use engine_runtime::io::Io;
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::limits::CHECKSUM_RANGE_BYTES;
 use futures_lite::future::or;
+use wire::record::batch::batches;
 
 use super::log_state::LogState;
 use super::scan::Scan;
-use crate::io::Io;
-use crate::io::fault::DiskFault;
-use crate::limits::CHECKSUM_RANGE_BYTES;
 use crate::log::journal::{DiskFailure, Journal};
 use crate::log::partition::activity::Activity;
 use crate::log::partition::open_files::OpenFileSlots;
@@ -34,7 +35,6 @@ use crate::log::producers::changes::ProducerChanges;
 use crate::log::producers::state::ProducerStates;
 use crate::log::segment::chunk::Chunk;
 use crate::log::segment::{self, Segment, producer_snapshot, transaction_index};
-use crate::record::batch::batches;
 
 /// The per-core resources that a truncation uses.
 pub(crate) struct TruncationContext<'a> {

@@ -157,12 +157,13 @@ impl Drop for ActivityGuard<'_> {
 
 #[cfg(test)]
 mod tests {
+    use wire::protocol::Uuid;
+
     use super::Activity::{Close, Compact, Move, Prune, Reset, Truncate, Write};
     use super::*;
     use crate::log::PartitionId;
     use crate::log::partition::config::LogConfig;
     use crate::log::recovery::log_checkpoint::LogCheckpoint;
-    use crate::protocol::Uuid;
 
     const ALL: [Activity; ACTIVITY_COUNT] = [Write, Close, Prune, Move, Compact, Truncate, Reset];
 

@@ -23,21 +23,23 @@ use std::collections::VecDeque;
 use std::io;
 use std::time::Duration;
 
+use engine_runtime::io::Io;
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::limits::{
+    EXTENTS_JOURNAL_BYTES, MAX_EARLY_ROLLS, MAX_PENDING_RANGES_IN_BYPASS, SEGMENT_WRITE_BYTES,
+};
 use futures_lite::future::{or, zip};
+pub(crate) use state::Bypass;
 
 use super::activity::{Activity, ActivityGuard};
 use super::drain::{self, Pacing, WritePlan};
 use super::open_files::OpenFileSlots;
 use super::{Log, SharedLog};
-use crate::io::Io;
-use crate::io::fault::DiskFault;
-use crate::limits::{EXTENTS_JOURNAL_BYTES, MAX_EARLY_ROLLS, MAX_PENDING_RANGES_IN_BYPASS, SEGMENT_WRITE_BYTES};
 use crate::log::journal::Journal;
 use crate::log::journal::commit_group::{ENTRY_BYTES, EntryKind, crc_of_batches};
 use crate::log::journal::device::{Device, DurableWrite};
 use crate::log::segment::extent::{EXTENT_ENTRY_BYTES, Extent};
 use crate::log::segment::{IndexWriteOutcome, Segment, SegmentWrite};
-pub(crate) use state::Bypass;
 
 /// Maximum number of writes after which the writer releases the segment files and checks that they still exist.
 const MAX_WRITES_PER_LOCK: usize = 64;

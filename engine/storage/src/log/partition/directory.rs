@@ -10,14 +10,15 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use engine_runtime::io::buffer::{BLOCK, Buffer};
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::io::{DirEntry, Io, OpenMode};
+use wire::protocol::Uuid;
+
 use super::SharedLog;
-use crate::io::buffer::{BLOCK, Buffer};
-use crate::io::fault::DiskFault;
-use crate::io::{DirEntry, Io, OpenMode};
 use crate::log::PartitionId;
 use crate::log::segment::SegmentName;
 use crate::log::segment::trash::Trash;
-use crate::protocol::Uuid;
 
 /// Name of the file that records a partition directory's topic id, as in Kafka.
 pub(crate) const PARTITION_METADATA: &str = "partition.metadata";

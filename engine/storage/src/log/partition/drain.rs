@@ -15,21 +15,21 @@ use std::ops::Range;
 use std::path::Path;
 
 use bytes::Bytes;
+use engine_runtime::io::Io;
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::limits::{MAX_EARLY_ROLLS, MAX_PENDING_RANGES, MAX_PENDING_RANGES_IN_BYPASS};
+use wire::record::batch::{BatchView, batches};
+use wire::record::crc;
 
 use super::activity::{Activity, ActivityGuard};
 use super::directory::{self, DirOwnership};
 use super::open_files::OpenFileSlots;
 use super::{Log, SharedLog};
-use crate::io::Io;
-use crate::io::fault::DiskFault;
-use crate::limits::{MAX_EARLY_ROLLS, MAX_PENDING_RANGES, MAX_PENDING_RANGES_IN_BYPASS};
 use crate::log::journal::device::Device;
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::log::segment::chunk::Chunk;
 use crate::log::segment::offset_index::ENTRY_BYTES;
 use crate::log::segment::{ActiveSegment, IndexWriteOutcome, Segment, SegmentSync, producer_snapshot, roll_timestamp};
-use crate::record::batch::{BatchView, batches};
-use crate::record::crc;
 
 /// The batches selected for one segment write.
 pub(super) struct WritePlan {

@@ -3,10 +3,10 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use wire::record::batch::{batches, set_base_offset, set_leader_epoch};
 
 use super::Log;
 use super::replication::filler;
-use crate::record::batch::{batches, set_base_offset, set_leader_epoch};
 
 /// Returns the log end offset that a follower will have after it appends `chunks`. These are the batches that the
 /// leader read for the range `offsets`.

@@ -2,10 +2,11 @@
 
 use std::ops::Range;
 
+use engine_runtime::memory::Loan;
+
 use super::Log;
 use crate::log::producers::cache::ProducerMemory;
 use crate::log::recovery::append_times::{AppendTimes, TimeSpan};
-use crate::memory::Loan;
 
 /// The time since a record was appended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -25,6 +25,10 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use engine_coordinator::fetching::watch::WatchList;
+pub(in crate::log) use truncate::RetainedPrefix;
+use wire::record::TimestampType;
+use wire::record::batch::{BatchView, batches, set_base_offset, set_leader_epoch, set_max_timestamp_and_type};
 
 use super::activity::{Activities, Activity};
 use super::config::LogConfig;
@@ -36,7 +40,6 @@ use super::segments::Segments;
 use super::space::DiskAccount;
 use super::tail::Tail;
 use super::undrained::{Undrained, UndrainedTotal};
-use crate::fetching::watch::WatchList;
 use crate::log::PartitionId;
 use crate::log::journal::Journal;
 use crate::log::journal::commit_group::{Entry, EntryKind};
@@ -49,9 +52,6 @@ use crate::log::recovery::leader_epochs::LeaderEpochs;
 use crate::log::recovery::log_checkpoint::{LogCheckpoint, StoredWatermark};
 use crate::log::segment::chunk::Chunk;
 use crate::log::segment::{ActiveSegment, Segment, SegmentName, SegmentWrite};
-use crate::record::TimestampType;
-use crate::record::batch::{BatchView, batches, set_base_offset, set_leader_epoch, set_max_timestamp_and_type};
-pub(in crate::log) use truncate::RetainedPrefix;
 
 /// A log shared by the tasks of one core. A borrow must never be held across an await.
 pub(crate) type SharedLog = Rc<RefCell<Log>>;

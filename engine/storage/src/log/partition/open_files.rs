@@ -13,11 +13,12 @@ use std::io;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Instant, Io};
+use engine_runtime::memory::{Class, MemoryBudget, Reservation};
+
 use super::activity::Activity;
 use super::{Log, SharedLog, drain};
-use crate::io::local::Notify;
-use crate::io::{Instant, Io};
-use crate::memory::{Class, MemoryBudget, Reservation};
 
 /// Limits how many active segments one core keeps open, by closing the least recently written. Each open segment
 /// occupies one *slot*. Clones share the state.

@@ -19,25 +19,25 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use bytes::Bytes;
-
-use super::tail::BatchCollector;
-use super::{Log, SharedLog, directory};
-use crate::io::buffer::{BLOCK, round_up};
-use crate::io::fault::DiskFault;
-use crate::io::local::{FifoLock, Notify};
-use crate::io::{File, Io, OpenMode, YieldBudget};
-use crate::limits::{CHECKSUM_RANGE_BYTES, DISK_READ_BYTES, SegmentDescriptors};
-use crate::log::PartitionId;
-use crate::log::producers::aborted::AbortedTransaction;
-use crate::log::segment::offset_index::{self, ChecksumRange};
-use crate::log::segment::{self, Segment, SegmentName, transaction_index};
-use crate::memory::{self, Class, MemoryBudget, Reservation};
-use crate::record::batch::{BatchView, batches};
-use crate::record::{Scratch, TimestampType};
+use engine_runtime::io::buffer::{BLOCK, round_up};
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::io::local::{FifoLock, Notify};
+use engine_runtime::io::{File, Io, OpenMode, YieldBudget};
+use engine_runtime::limits::{CHECKSUM_RANGE_BYTES, DISK_READ_BYTES, SegmentDescriptors};
+use engine_runtime::memory::{self, Class, MemoryBudget, Reservation};
 use oversized::OversizedReads;
 use pacing::ReadPacer;
 use read_ahead::ReadAhead;
 use read_cache::ReadCache;
+use wire::record::batch::{BatchView, batches};
+use wire::record::{Scratch, TimestampType};
+
+use super::tail::BatchCollector;
+use super::{Log, SharedLog, directory};
+use crate::log::PartitionId;
+use crate::log::producers::aborted::AbortedTransaction;
+use crate::log::segment::offset_index::{self, ChecksumRange};
+use crate::log::segment::{self, Segment, SegmentName, transaction_index};
 
 pub(crate) use oversized::{WaitPolicy, find_record};
 pub(crate) use read_ahead::read_sequentially;

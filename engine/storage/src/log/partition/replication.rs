@@ -7,14 +7,14 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use wire::record::BatchBuilder;
+use wire::record::batch::BatchView;
+use wire::record::crc;
 
 use super::Log;
 use super::tail::Tail;
 use crate::log::journal::Journal;
 use crate::log::recovery::compaction_bounds::Bounds;
-use crate::record::BatchBuilder;
-use crate::record::batch::BatchView;
-use crate::record::crc;
 
 /// Byte range of the CRC in a batch header. The CRC covers everything after it.
 const CRC: Range<usize> = 17..21;

@@ -1,8 +1,9 @@
 //! A log's disk space as `--max-disk` counts it, and the means to free that space early.
 
+use engine_runtime::io::buffer::BLOCK;
+use engine_runtime::limits::max_preallocated_bytes;
+
 use super::Log;
-use crate::io::buffer::BLOCK;
-use crate::limits::max_preallocated_bytes;
 use crate::log::segment::Segment;
 
 /// The amounts of disk space that a log has reported to its core, or has yet to free.

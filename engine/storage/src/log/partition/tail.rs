@@ -10,10 +10,10 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
+use engine_runtime::limits::COPIED_SLICE_BYTES;
+use wire::record::batch::batches;
 
-use crate::limits::COPIED_SLICE_BYTES;
 use crate::log::segment::chunk::Chunk;
-use crate::record::batch::batches;
 
 /// The number of chunks at the end of a tail that a lookup examines first.
 const RECENT_CHUNKS: usize = 8;

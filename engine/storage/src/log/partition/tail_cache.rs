@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use bytes::Bytes;
+use engine_runtime::io::buffer::arena::BlockId;
 
 use super::{Log, SharedLog};
-use crate::io::buffer::arena::BlockId;
 use crate::log::PartitionId;
 
 /// Identifies a group of consecutive in-memory batches (a chunk) by partition and end offset.
@@ -278,12 +278,13 @@ mod tests {
     use std::rc::Rc;
     use std::sync::{Arc, Weak};
 
+    use engine_runtime::io::buffer::Buffer;
+    use wire::protocol::Uuid;
+
     use super::*;
-    use crate::io::buffer::Buffer;
     use crate::log::journal::commit_group::{Entry, EntryKind};
     use crate::log::recovery::log_checkpoint::LogCheckpoint;
     use crate::log::segment::chunk::Chunk;
-    use crate::protocol::Uuid;
 
     const GROUP: usize = 64 << 10;
 

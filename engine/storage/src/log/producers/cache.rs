@@ -18,10 +18,10 @@ use std::cell::{Cell, RefCell};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use crate::io::{Instant, Io};
-use crate::limits::PRODUCER_BYTES;
-use crate::memory::{Class, MemoryBudget, Reservation};
-use crate::stats::limits::Limit;
+use engine_runtime::io::{Instant, Io};
+use engine_runtime::limits::PRODUCER_BYTES;
+use engine_runtime::memory::{Class, MemoryBudget, Reservation};
+use engine_runtime::stats::limits::Limit;
 
 /// Producers that a partition already knows may pin this fraction of the memory in addition to the usual half, so that
 /// new producers cannot starve them.

@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut};
+use engine_runtime::limits::BATCHES_PER_PRODUCER;
+use wire::record::batch::{BatchView, NO_SEQUENCE};
+use wire::record::control::EndTransactionMarker;
 
 use super::aborted::RevokedTransaction;
 use super::state::ActiveProducer;
-use crate::limits::BATCHES_PER_PRODUCER;
-use crate::record::batch::{BatchView, NO_SEQUENCE};
-use crate::record::control::EndTransactionMarker;
 
 /// A flag in the first byte of encoded [`ProducerChanges`]: they are a full snapshot.
 const IS_SNAPSHOT: u8 = 1;
@@ -399,9 +399,9 @@ mod tests {
             assert_eq!(ProducerChanges::decode(&mut &bytes[..]), Some(state));
             bytes
         };
-        crate::link::golden::Samples::default()
+        engine_runtime::link::golden::Samples::default()
             .bytes("changes with every field", &encode(full))
             .bytes("a snapshot", &encode(ProducerChanges { evicted: Some((3, 4)), ..changes(true, &[], &[(1, 2)]) }))
-            .check("producers", crate::version::Version::V1);
+            .check("producers", engine_runtime::version::Version::V1);
     }
 }

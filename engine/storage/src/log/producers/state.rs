@@ -22,15 +22,16 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine_runtime::io::Instant;
+use engine_runtime::limits::{PRODUCER_BYTES, PRODUCER_COPY_BYTES};
+use wire::protocol::ErrorCode;
+use wire::record::batch::{BatchView, NO_SEQUENCE};
+use wire::record::control::{EndTransactionMarker, is_reset_marker, is_revoking_marker, parse_marker};
+
 use super::aborted::{AbortedTransaction, RevokedTransaction};
 use super::cache::{LruHandle, ProducerMemory, ProducerStore};
 pub(crate) use super::changes::ProducerBatch;
 use super::changes::{Producer, ProducerChanges};
-use crate::io::Instant;
-use crate::limits::{PRODUCER_BYTES, PRODUCER_COPY_BYTES};
-use crate::protocol::ErrorCode;
-use crate::record::batch::{BatchView, NO_SEQUENCE};
-use crate::record::control::{EndTransactionMarker, is_reset_marker, is_revoking_marker, parse_marker};
 
 /// The producer fields of an idempotent or transactional batch that is about to be appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

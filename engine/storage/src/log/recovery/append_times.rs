@@ -11,8 +11,7 @@
 use std::ops::Range;
 
 use bytes::{Buf, BufMut};
-
-use crate::memory::Loan;
+use engine_runtime::memory::Loan;
 
 /// A span may last for its age divided by this number.
 const AGE_DIVISOR: u64 = 14;
@@ -284,9 +283,10 @@ impl AppendTimeIndex {
 
 #[cfg(test)]
 mod tests {
+    use engine_runtime::limits::MIN_MEMORY_PER_CORE;
+    use engine_runtime::memory::{Class, MemoryBudget, SpareMemory};
+
     use super::*;
-    use crate::limits::MIN_MEMORY_PER_CORE;
-    use crate::memory::{Class, MemoryBudget, SpareMemory};
 
     const START_S: u32 = 1_700_000_000;
 

@@ -17,15 +17,15 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
+use engine_runtime::io::buffer::{BLOCK, Buffer, round_up};
+use engine_runtime::io::fault::{DiskFault, Exhausted};
+use engine_runtime::io::{BYTES_COPIED_PER_COST, File, Io, LocalFuture, OpenMode, YieldBudget};
+use engine_runtime::limits::is_plausible_count;
+use engine_runtime::version::{FORMAT, OtherFormat};
+use wire::protocol::Uuid;
 
 use super::log_checkpoint::LogCheckpoint;
-use crate::io::buffer::{BLOCK, Buffer, round_up};
-use crate::io::fault::{DiskFault, Exhausted};
-use crate::io::{BYTES_COPIED_PER_COST, File, Io, LocalFuture, OpenMode, YieldBudget};
-use crate::limits::is_plausible_count;
 use crate::log::PartitionId;
-use crate::protocol::Uuid;
-use crate::version::{FORMAT, OtherFormat};
 
 const MAGIC: u32 = u32::from_le_bytes(*b"CLCP");
 /// Flag in a checkpoint's header: the journal ends at this checkpoint, because the broker shut down cleanly. Stores
@@ -582,8 +582,9 @@ mod tests {
     use std::rc::Rc;
     use std::time::Duration;
 
+    use engine_runtime::io::sim::{CrashKind, Faults, World};
+
     use super::*;
-    use crate::io::sim::{CrashKind, Faults, World};
 
     const START: ReplayStart =
         ReplayStart { journal: [7; 16], file_sequence: 1, last_sequence: 0, is_end: false, clock_s: 9 };

@@ -12,12 +12,12 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use engine_runtime::io::buffer::{BLOCK, round_up};
+use engine_runtime::io::{File, Io, OpenMode};
+use engine_runtime::limits::JOURNAL_READ_BYTES;
+use engine_runtime::memory::{MemoryBudget, Permit};
 
-use crate::io::buffer::{BLOCK, round_up};
-use crate::io::{File, Io, OpenMode};
-use crate::limits::JOURNAL_READ_BYTES;
 use crate::log::journal::commit_group::{CommitGroup, FILE_GROUPS_START, FileHeader, Lineage};
-use crate::memory::{MemoryBudget, Permit};
 
 /// Pads `bytes` with zeros to a multiple of the block size. Journal writes are padded the same way on disk. If a
 /// truncated file has lost only that padding, this makes its last write readable again.

@@ -1,15 +1,15 @@
 //! The per-log state stored in a checkpoint, and its encoding.
 
 use bytes::{Buf, BufMut};
+use engine_runtime::limits::is_plausible_count;
+use wire::protocol::Uuid;
 
 use super::append_times::AppendTimes;
 use super::compaction_bounds::Bounds;
 use super::leader_epochs::LeaderEpochs;
-use crate::limits::is_plausible_count;
 use crate::log::PartitionId;
 use crate::log::producers::changes::ProducerChanges;
 use crate::log::segment::Segment;
-use crate::protocol::Uuid;
 
 /// A bit in the flags byte of an encoded `LogCheckpoint`. Set if the log rejects produce requests because recovery
 /// could not verify where it ends.

@@ -30,11 +30,16 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use checkpoint::CheckpointContents;
+use engine_runtime::io::buffer::Buffer;
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::io::{Io, LocalFuture, OpenMode};
+use engine_runtime::limits::{COMMIT_GROUP_BYTES, is_plausible_count};
+use engine_runtime::memory::MemoryBudget;
+use journal_file::{JournalFile, ScanMemory, WindowedReader};
+use log_checkpoint::LogCheckpoint;
+use walk::{AcceptedGroup, DIRECTORY_BYTES, DrainedEnds, LostEntry, WalkResult};
 
-use crate::io::buffer::Buffer;
-use crate::io::fault::DiskFault;
-use crate::io::{Io, LocalFuture, OpenMode};
-use crate::limits::{COMMIT_GROUP_BYTES, is_plausible_count};
 use crate::log::PartitionId;
 use crate::log::journal::commit_group::{
     CommitGroup, CommitGroupPosition, Entry, EntryKind, FILE_GROUPS_START, FileHeader, FileSpan, Lineage,
@@ -42,12 +47,6 @@ use crate::log::journal::commit_group::{
 use crate::log::journal::{JournalStart, file_number, lock};
 use crate::log::segment::chunk::batches_in;
 use crate::log::segment::extent::Extent;
-use crate::memory::MemoryBudget;
-use checkpoint::CheckpointContents;
-use log_checkpoint::LogCheckpoint;
-
-use journal_file::{JournalFile, ScanMemory, WindowedReader};
-use walk::{AcceptedGroup, DIRECTORY_BYTES, DrainedEnds, LostEntry, WalkResult};
 
 pub(crate) mod append_times;
 pub mod checkpoint;

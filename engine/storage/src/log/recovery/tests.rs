@@ -1,10 +1,11 @@
 //! Recovery tests on hand-built journals that reproduce the states left by crashes.
 
+use engine_runtime::io::buffer::BLOCK;
+use engine_runtime::io::sim::{Faults, World};
+use wire::protocol::Uuid;
+
 use super::*;
-use crate::io::buffer::BLOCK;
-use crate::io::sim::{Faults, World};
 use crate::log::journal::commit_group::CommitGroupBuilder;
-use crate::protocol::Uuid;
 
 const ID: PartitionId = PartitionId { topic_id: Uuid([7; 16]), partition: 0 };
 
@@ -43,7 +44,7 @@ impl Writer {
         let last = self.groups.last().map(|group| (group.position.sequence, group.crc, group.entries.clone()));
         let (last, previous_crc, previous) =
             last.unwrap_or((self.header.last_sequence, self.header.last_crc, Vec::new()));
-        let mut builder = CommitGroupBuilder::new(crate::io::buffer::arena::Arena::new(0));
+        let mut builder = CommitGroupBuilder::new(engine_runtime::io::buffer::arena::Arena::new(0));
         entries.iter().for_each(|entry| builder.push(*entry, &[entry.base_offset as u8; 100], |_| {}));
         let position =
             CommitGroupPosition { lineage: self.header.lineage, sequence: last + 1, synced_up_to, previous_crc };
@@ -352,6 +353,6 @@ fn group_spanning_read_windows_is_recovered() {
     }
     let written = file.file(&[]);
     let len = written.bytes.len();
-    assert!(len > 2 * crate::limits::JOURNAL_READ_BYTES, "{len} bytes must span several read windows");
+    assert!(len > 2 * engine_runtime::limits::JOURNAL_READ_BYTES, "{len} bytes must span several read windows");
     assert_eq!(walked(vec![written]).last_sequence, 16);
 }

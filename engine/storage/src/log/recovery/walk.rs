@@ -10,14 +10,14 @@ use std::io;
 use std::path::Path;
 
 use bytes::Bytes;
+use engine_runtime::io::Io;
+use engine_runtime::io::buffer::BLOCK;
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::limits::COMMIT_GROUP_BYTES;
 
 use super::checkpoint::CheckpointContents;
 use super::journal_file::{JournalFile, proven_synced};
 use super::quarantine_tail;
-use crate::io::Io;
-use crate::io::buffer::BLOCK;
-use crate::io::fault::DiskFault;
-use crate::limits::COMMIT_GROUP_BYTES;
 use crate::log::PartitionId;
 use crate::log::journal::commit_group::{CommitGroup, Entry, EntryKind, FILE_GROUPS_START};
 

@@ -3,8 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
-
-use crate::record::batch::batches;
+use wire::record::batch::batches;
 
 /// Consecutive, complete record batches in memory: the payload of one journal entry.
 #[derive(Debug, Clone)]

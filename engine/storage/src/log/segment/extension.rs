@@ -8,16 +8,17 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
+use engine_runtime::io::buffer::{BLOCK, Buffer, round_down};
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::io::{Io, OpenMode};
+use engine_runtime::limits::MAX_PENDING_RANGES;
+use wire::record::batch::batches;
+
 use super::extent::Extent;
 use super::offset_index::{ChecksumRange, ENTRY_BYTES};
 use super::transaction_index::{self, IndexWrite};
 use super::{Segment, open_exclusive};
-use crate::io::buffer::{BLOCK, Buffer, round_down};
-use crate::io::fault::DiskFault;
-use crate::io::{Io, OpenMode};
-use crate::limits::MAX_PENDING_RANGES;
 use crate::log::producers::aborted::AbortedTransaction;
-use crate::record::batch::batches;
 
 /// An unsealed segment that recovery is extending.
 pub(in crate::log) struct SegmentExtension {

@@ -6,13 +6,13 @@ use std::io;
 use std::path::Path;
 
 use bytes::{Buf, BufMut, Bytes};
+use engine_runtime::io::buffer::{BLOCK, round_up};
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::io::{File, Io, OpenMode};
+use engine_runtime::limits::DISK_READ_BYTES;
+use wire::record::crc;
 
 use super::Segment;
-use crate::io::buffer::{BLOCK, round_up};
-use crate::io::fault::DiskFault;
-use crate::io::{File, Io, OpenMode};
-use crate::limits::DISK_READ_BYTES;
-use crate::record::crc;
 
 /// The location of record batches in a segment file. Batches can be written directly to their segment instead of
 /// going through the journal. The journal then stores only this location.

@@ -4,13 +4,14 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
+use engine_runtime::io::buffer::{BLOCK, round_up};
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::io::{File, Io, LocalFuture, OpenMode};
+use engine_runtime::limits::{CHECKSUM_RANGE_BYTES, DISK_READ_BYTES};
+use wire::record::batch::{BatchError, BatchView, batches};
+
 use super::Segment;
 use super::offset_index::{ChecksumRange, ENTRY_BYTES};
-use crate::io::buffer::{BLOCK, round_up};
-use crate::io::fault::DiskFault;
-use crate::io::{File, Io, LocalFuture, OpenMode};
-use crate::limits::{CHECKSUM_RANGE_BYTES, DISK_READ_BYTES};
-use crate::record::batch::{BatchError, BatchView, batches};
 
 /// Returns true if the segment's index file has all its expected entries and they are valid.
 ///

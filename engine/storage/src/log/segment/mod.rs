@@ -25,25 +25,25 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
-
-use self::write_content::WriteContent;
-use crate::io::buffer::{BLOCK, Buffer, round_down, round_up};
-use crate::io::fault::{DiskFault, Exhausted};
-use crate::io::{DiskSpace, File, Io, OpenMode};
-use crate::limits::{
+use chunk::Chunk;
+use engine_runtime::io::buffer::{BLOCK, Buffer, round_down, round_up};
+use engine_runtime::io::fault::{DiskFault, Exhausted};
+use engine_runtime::io::{DiskSpace, File, Io, OpenMode};
+use engine_runtime::limits::{
     CHECKSUM_RANGE_BYTES, MAX_PREALLOCATION_STEP, MIN_SEGMENT_ALLOCATION, SEGMENT_STEP, disk_full_threshold,
     is_plausible_count,
 };
-use crate::log::journal;
-use crate::log::producers::aborted::AbortedTransaction;
-use crate::record::batch::{BatchView, batches};
-use crate::record::crc;
-use chunk::Chunk;
 use index_loading::load_or_rebuild_index;
 pub use index_loading::{is_index_intact, load_index};
 pub(super) use index_loading::{read_index, rebuild_index};
 use offset_index::{ChecksumRange, ENTRY_BYTES};
 use transaction_index::{IndexWrite, LoadedTransactions};
+use wire::record::batch::{BatchView, batches};
+use wire::record::crc;
+
+use self::write_content::WriteContent;
+use crate::log::journal;
+use crate::log::producers::aborted::AbortedTransaction;
 
 /// Limits the preallocation of segment files: a segment preallocates at most the disk's free space divided by this
 /// number.
@@ -876,9 +876,10 @@ fn too_short_error(segment: &Segment) -> io::Error {
 mod tests {
     use std::time::Duration;
 
+    use engine_runtime::io::sim::{CrashKind, FaultClass, Faults, World};
+    use wire::record::BatchBuilder;
+
     use super::*;
-    use crate::io::sim::{CrashKind, FaultClass, Faults, World};
-    use crate::record::BatchBuilder;
 
     const DIR: &str = "/t-0";
 
@@ -899,7 +900,7 @@ mod tests {
         batch.append(1, None, Some(&[number as u8; 700]), &[]);
         let mut bytes = batch.finish();
         let base_offset = number as i64;
-        crate::record::batch::set_base_offset(&mut bytes, base_offset);
+        wire::record::batch::set_base_offset(&mut bytes, base_offset);
         Chunk { base_offset, end_offset: base_offset + 1, bytes: bytes.into(), file_sequence: 1, received_s: 1 }
     }
 

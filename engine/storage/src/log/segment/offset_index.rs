@@ -10,11 +10,10 @@
 //! the bytes of existing entries.
 
 use bytes::{Buf, BufMut};
-
-use crate::limits::is_plausible_count;
-use crate::record::batch::BatchView;
-use crate::record::batch::MIN_CRC_COMBINE_BYTES;
-use crate::record::crc::{self, concatenated};
+use engine_runtime::limits::is_plausible_count;
+use wire::record::batch::BatchView;
+use wire::record::batch::MIN_CRC_COMBINE_BYTES;
+use wire::record::crc::{self, concatenated};
 
 /// Size of an index entry on disk, in bytes.
 pub const ENTRY_BYTES: usize = 48;

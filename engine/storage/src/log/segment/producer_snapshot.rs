@@ -7,10 +7,11 @@
 use std::io;
 use std::path::Path;
 
+use engine_runtime::io::buffer::{Buffer, round_up};
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::io::{Io, OpenMode};
+
 use super::{SavedProducers, Segment};
-use crate::io::buffer::{Buffer, round_up};
-use crate::io::fault::DiskFault;
-use crate::io::{Io, OpenMode};
 use crate::log::producers::changes::ProducerChanges;
 
 /// Writes a snapshot of `known`, the producer state at the base offset of the new `segment`. The caller must sync the

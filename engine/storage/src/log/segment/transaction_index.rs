@@ -15,11 +15,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
+use engine_runtime::io::buffer::{Buffer, round_down, round_up};
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::io::{Io, OpenMode};
 
 use super::{Segment, open_exclusive};
-use crate::io::buffer::{Buffer, round_down, round_up};
-use crate::io::fault::DiskFault;
-use crate::io::{Io, OpenMode};
 use crate::log::producers::aborted::AbortedTransaction;
 
 /// Size of a transaction index entry on disk, in bytes.

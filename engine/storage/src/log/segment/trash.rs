@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use crate::io::fault::{DiskFault, retry_on_exhaustion};
-use crate::io::{Class, Instant, Io, OpenMode};
+use engine_runtime::io::fault::{DiskFault, retry_on_exhaustion};
+use engine_runtime::io::{Class, Instant, Io, OpenMode};
 
 /// Name prefix of the files in the trash. It is part of the on-disk format.
 pub(crate) const PREFIX: &str = "@trash-";

@@ -1,9 +1,8 @@
 //! The bytes of one segment write, in buffers that are aligned for direct I/O.
 
 use bytes::Bytes;
-
-use crate::io::buffer::{Buffer, round_down, round_up};
-use crate::limits::{MIN_OVERSIZED_BYTES, SEGMENT_WRITE_BYTES};
+use engine_runtime::io::buffer::{Buffer, round_down, round_up};
+use engine_runtime::limits::{MIN_OVERSIZED_BYTES, SEGMENT_WRITE_BYTES};
 
 /// Whole blocks of a segment file.
 pub(super) enum WriteContent {

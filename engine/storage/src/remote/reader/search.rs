@@ -5,14 +5,15 @@
 
 use std::ops::Range;
 
+use engine_metadata::metadata::remote::RemotePointer;
+use engine_runtime::io::YieldBudget;
+use engine_runtime::io::local::Sender;
+use engine_runtime::io::store::StoreError;
+use wire::record::{Scratch, batches};
+
 use super::{RemoteReader, SEARCH_OFFSET};
-use crate::io::YieldBudget;
-use crate::io::local::Sender;
-use crate::io::store::StoreError;
 use crate::log::PartitionId;
 use crate::log::partition::reader::{TimedOffset, first_in_batch, greatest_in_batch};
-use crate::metadata::remote::RemotePointer;
-use crate::record::{Scratch, batches};
 
 impl RemoteReader {
     /// Returns the first record in `offsets` that has a timestamp of at least `target`.

@@ -11,17 +11,17 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_coordinator::coordinator::group::consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex};
+use engine_coordinator::coordinator::transaction::TransactionRequest;
+use engine_coordinator::coordinator::{Request, StateMachine};
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Class, TimedYieldBudget};
+use engine_runtime::limits::{COORDINATOR_BATCH_BYTES, PATTERN_TIME};
+use engine_runtime::memory::Class as Memory;
 use futures_lite::future::or;
 
 use super::{Coordinators, Input, JOURNAL_SPACE_TIMEOUT, QueuedRequest, SlotState};
-use crate::coordinator::group::consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex};
-use crate::coordinator::transaction::TransactionRequest;
-use crate::coordinator::{Request, StateMachine};
-use crate::io::local::Notify;
-use crate::io::{Class, TimedYieldBudget};
-use crate::limits::{COORDINATOR_BATCH_BYTES, PATTERN_TIME};
 use crate::log::PartitionId;
-use crate::memory::Class as Memory;
 
 /// How long a request waits for the previous transaction before it gets CONCURRENT_TRANSACTIONS. Corresponds to Kafka's
 /// `add.partitions.to.txn.retry.backoff.max.ms`.

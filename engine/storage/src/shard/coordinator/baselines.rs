@@ -1,4 +1,4 @@
-//! Gets the offsets of a group's new [baselines](crate::coordinator::group::baselines) from the partition leaders.
+//! Gets the offsets of a group's new [baselines](engine_coordinator::coordinator::group::baselines) from the partition leaders.
 //!
 //! The responses to the subscription or commit wait for that. A record that is sent after such a response therefore
 //! lies above the baseline.
@@ -7,14 +7,14 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_coordinator::coordinator::group::GroupRequest;
+use engine_coordinator::coordinator::group::baselines::{BaselineOffsets, NewBaselines};
+use engine_coordinator::coordinator::{self, Step};
+use engine_runtime::io::{Class, local};
+use engine_runtime::memory::Class as Memory;
 use futures_lite::future::or;
 
 use super::Coordinators;
-use crate::coordinator::group::GroupRequest;
-use crate::coordinator::group::baselines::{BaselineOffsets, NewBaselines};
-use crate::coordinator::{self, Step};
-use crate::io::{Class, local};
-use crate::memory::Class as Memory;
 use crate::shard::message::{LagOrigin, PartitionId};
 use crate::shard::reply::ReplyTo;
 

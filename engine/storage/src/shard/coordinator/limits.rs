@@ -2,12 +2,13 @@
 
 use std::cell::Cell;
 
+use engine_coordinator::coordinator::{CoordinatorKind, Reply, StateMachine, Step};
+use engine_runtime::limits::MAX_GROUP_MEMBERS;
+use engine_runtime::memory::{Class, MemoryBudget, Reservation};
+use engine_runtime::stats::limits::Limit;
+use wire::protocol::ErrorCode;
+
 use super::{Coordinators, SlotState, class_of};
-use crate::coordinator::{CoordinatorKind, Reply, StateMachine, Step};
-use crate::limits::MAX_GROUP_MEMBERS;
-use crate::memory::{Class, MemoryBudget, Reservation};
-use crate::protocol::ErrorCode;
-use crate::stats::limits::Limit;
 
 /// The limits on the size of a group, each with its broker config.
 const MEMBER_LIMITS: [(Limit, &str); 4] = [

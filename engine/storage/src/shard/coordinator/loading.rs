@@ -7,15 +7,16 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_coordinator::coordinator::{CoordinatorKind, Producer, StateMachine};
+use engine_runtime::io::Class;
+use engine_runtime::limits::COORDINATOR_LOAD_BYTES;
+use engine_runtime::memory::MemoryBudget;
+use wire::protocol::ErrorCode;
+use wire::record::validate::DEFAULT_MAX_DECOMPRESSED_BYTES;
+use wire::record::{BatchView, CompressionError, Scratch, batches, control};
+
 use super::{CoordinatorSlot, Coordinators, Input, SlotState, class_of, config_of, snapshot_mark};
-use crate::coordinator::{CoordinatorKind, Producer, StateMachine};
-use crate::io::Class;
-use crate::limits::COORDINATOR_LOAD_BYTES;
 use crate::log::partition::reader::ReadOutcome;
-use crate::memory::MemoryBudget;
-use crate::protocol::ErrorCode;
-use crate::record::validate::DEFAULT_MAX_DECOMPRESSED_BYTES;
-use crate::record::{BatchView, CompressionError, Scratch, batches, control};
 use crate::shard::message::PartitionId;
 use crate::shard::partition::Partition;
 use crate::shard::replicas::repairs::REPAIR_TIMEOUT;

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_coordinator::coordinator::{Markers, Producer};
+use engine_runtime::io::Class;
+use wire::protocol::ErrorCode;
+
 use super::Coordinators;
-use crate::coordinator::{Markers, Producer};
-use crate::io::Class;
-use crate::protocol::ErrorCode;
 use crate::shard::context::ShardContext;
 use crate::shard::message::{EndTransactionMarker, MarkerPart, PartitionId, Reply, Request};
 use crate::shard::upcalls::{RequestRouter, Upcall};

@@ -9,12 +9,13 @@
 
 use std::ops::Range;
 
-use crate::limits::COORDINATOR_LOAD_BYTES;
+use engine_runtime::limits::COORDINATOR_LOAD_BYTES;
+use wire::protocol::Uuid;
+use wire::record::validate::DEFAULT_MAX_DECOMPRESSED_BYTES;
+use wire::record::{BatchView, Scratch, batches};
+
 use crate::log::partition::SharedLog;
 use crate::log::partition::reader::ReadOutcome;
-use crate::protocol::Uuid;
-use crate::record::validate::DEFAULT_MAX_DECOMPRESSED_BYTES;
-use crate::record::{BatchView, Scratch, batches};
 use crate::shard::context::ShardContext;
 use crate::shard::fetch::Fetcher;
 
@@ -75,9 +76,9 @@ mod tests {
 
     #[test]
     fn the_header_matches_the_golden_file() {
-        crate::link::golden::Samples::default()
+        engine_runtime::link::golden::Samples::default()
             .bytes("the key", HEADER)
             .bytes("the value", &encode(Uuid([7; 16]), 3))
-            .check("snapshot-mark", crate::version::Version::V1);
+            .check("snapshot-mark", engine_runtime::version::Version::V1);
     }
 }

@@ -6,11 +6,11 @@
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use crate::coordinator::group::interval::AssignmentIntervals;
-use crate::coordinator::{TopicInfo, Topics};
-use crate::metadata::configs::resource_configs::ResourceKind;
-use crate::metadata::{MetadataDelta, MetadataImage, Settings};
-use crate::protocol::Uuid;
+use engine_coordinator::coordinator::group::interval::AssignmentIntervals;
+use engine_coordinator::coordinator::{TopicInfo, Topics};
+use engine_metadata::metadata::configs::resource_configs::ResourceKind;
+use engine_metadata::metadata::{MetadataDelta, MetadataImage, Settings};
+use wire::protocol::Uuid;
 
 /// The latest image of which a shard's coordinators have been notified.
 #[derive(Default)]

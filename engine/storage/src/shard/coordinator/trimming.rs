@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Class, Instant};
 use futures_lite::future::or;
 
-use crate::io::local::Notify;
-use crate::io::{Class, Instant};
 use crate::log::PartitionId;
 use crate::shard::context::ShardContext;
 use crate::shard::maintenance::delete_records::RecordDeleter;

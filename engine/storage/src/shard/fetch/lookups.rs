@@ -10,13 +10,13 @@ use std::io;
 use std::task::Poll;
 use std::time::Duration;
 
+use engine_runtime::io::{Instant, YieldBudget};
 use futures_lite::future::or;
+use wire::protocol::ErrorCode;
 
 use super::Fetcher;
-use crate::io::{Instant, YieldBudget};
 use crate::log::partition::SharedLog;
 use crate::log::partition::reader::{self, TimedOffset};
-use crate::protocol::ErrorCode;
 use crate::remote::backoff::Backoff;
 use crate::shard::message::{ListOffset, ListedOffset};
 

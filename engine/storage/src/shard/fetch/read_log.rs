@@ -4,10 +4,10 @@
 
 use std::io;
 
+use engine_runtime::io::{Class, local};
 use futures_lite::future::or;
 
 use super::Fetcher;
-use crate::io::{Class, local};
 use crate::log::partition::SharedLog;
 use crate::log::partition::reader::{self, ReadBounds, ReadOutcome, WaitPolicy};
 use crate::shard::corruption_log::Unrepaired;

@@ -6,17 +6,17 @@ use std::io;
 use std::pin::pin;
 use std::task::Poll;
 
+use engine_coordinator::fetching::{Observation, PartitionOffsets};
+use engine_runtime::io::YieldBudget;
 use futures_lite::future::{poll_once, zip};
+use wire::protocol::ErrorCode;
+use wire::record::batches;
 
 use super::Fetcher;
-use crate::fetching::{Observation, PartitionOffsets};
-use crate::io::YieldBudget;
 use crate::log::maintenance::log_state::LogState;
 use crate::log::partition::SharedLog;
 use crate::log::partition::gaps;
 use crate::log::partition::reader::{self, ReadBounds, ReadOutcome, WaitPolicy};
-use crate::protocol::ErrorCode;
-use crate::record::batches;
 use crate::shard::message::{EpochEnd, EpochEndResult, LogStateRequest, Read, ReadFrom, ReadPart, Watcher};
 
 /// Maximum number of misses in one fetch. A miss is a wasted partition read: not even its first batch fits into the

@@ -4,16 +4,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_metadata::metadata::remote::RemotePointer;
+use engine_runtime::io::YieldBudget;
 use futures_lite::future::or;
+use wire::protocol::ErrorCode;
+use wire::record::batches;
 
 use super::Fetcher;
-use crate::io::YieldBudget;
 use crate::log::PartitionId;
 use crate::log::partition::SharedLog;
 use crate::log::partition::reader::{ReadBounds, TimedOffset};
-use crate::metadata::remote::RemotePointer;
-use crate::protocol::ErrorCode;
-use crate::record::batches;
 use crate::remote::reader::RemoteRead;
 use crate::shard::message::ReadPart;
 use crate::shard::purgatory::PendingAwait;

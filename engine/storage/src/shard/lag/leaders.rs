@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use engine_runtime::io::{Instant, LocalFuture, YieldBudget};
 use futures_lite::future::or;
+use wire::protocol::ErrorCode;
 
 use super::LagReader;
-use crate::io::{Instant, LocalFuture, YieldBudget};
-use crate::protocol::ErrorCode;
 use crate::shard::message::{LagOrigin, MAX_LAG_OFFSETS, PartitionId, PartitionLag, Reply, Request};
 
 impl LagReader {

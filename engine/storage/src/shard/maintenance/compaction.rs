@@ -10,9 +10,11 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::io::fault::DiskFault;
-use crate::io::{Instant, YieldBudget};
-use crate::limits::{MAX_CLEANED_BATCH_BYTES, MIN_CLEANED_BATCH_BYTES};
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::io::{Instant, YieldBudget};
+use engine_runtime::limits::{MAX_CLEANED_BATCH_BYTES, MIN_CLEANED_BATCH_BYTES};
+use engine_runtime::memory::Class as Memory;
+
 use crate::log::maintenance::cleaner;
 use crate::log::maintenance::cleaner::{
     CleanerContext, CompactionPass, CompactionPlan, CompactionStats, ThrottleInputs,
@@ -20,7 +22,6 @@ use crate::log::maintenance::cleaner::{
 use crate::log::partition::SharedLog;
 use crate::log::partition::activity::{Activity, ActivityGuard};
 use crate::log::{Log, PartitionId};
-use crate::memory::Class as Memory;
 use crate::shard::context::{ShardContext, logs};
 use crate::shard::storage::LogStore;
 use crate::shard::storage::disk_errors::DiskHealth;

@@ -5,10 +5,11 @@
 
 use std::rc::Rc;
 
-use crate::io::{Instant, YieldBudget};
+use engine_metadata::metadata::remote::{PointerChange, RemoteChange};
+use engine_runtime::io::{Instant, YieldBudget};
+use wire::protocol::ErrorCode;
+
 use crate::log::partition::SharedLog;
-use crate::metadata::remote::{PointerChange, RemoteChange};
-use crate::protocol::ErrorCode;
 use crate::shard::context::ShardContext;
 use crate::shard::message::{DeleteRecords, DeletedRecords, PartitionId};
 use crate::shard::partition::Partition;

@@ -12,15 +12,15 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_runtime::io::fault::{DiskFault, Exhausted};
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Instant, LocalFuture, SharedRateLimiter, YieldBudget};
 use futures_lite::future::or;
+use wire::protocol::ErrorCode;
 
-use crate::io::fault::{DiskFault, Exhausted};
-use crate::io::local::Notify;
-use crate::io::{Instant, LocalFuture, SharedRateLimiter, YieldBudget};
 use crate::log::PartitionId;
 use crate::log::maintenance::relocation::{MoveOutcome, Relocation, RelocationContext, remove_copy, staging_name};
 use crate::log::partition::SharedLog;
-use crate::protocol::ErrorCode;
 use crate::shard::context::ShardContext;
 use crate::shard::message::{LogCopy, LogSize};
 use crate::shard::partition::Partition;

@@ -12,7 +12,8 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::io::YieldBudget;
+use engine_runtime::io::YieldBudget;
+
 use crate::shard::context::{ShardContext, logs};
 use crate::shard::storage::LogStore;
 use crate::shard::storage::housekeeping::Housekeeper;

@@ -10,11 +10,11 @@ use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{RateLimiter, YieldBudget, ceil_seconds};
+use engine_runtime::limits::SCRUB_BYTES_PER_SECOND;
 use futures_lite::future::or;
 
-use crate::io::local::Notify;
-use crate::io::{RateLimiter, YieldBudget, ceil_seconds};
-use crate::limits::SCRUB_BYTES_PER_SECOND;
 use crate::log::PartitionId;
 use crate::log::maintenance::scrub::{self, ScrubProgress};
 use crate::log::partition::SharedLog;

@@ -3,10 +3,11 @@
 use std::io;
 use std::rc::Rc;
 
-use crate::io::fault::DiskFault;
+use engine_runtime::io::fault::DiskFault;
+use wire::protocol::ErrorCode;
+
 use crate::log::PartitionId;
 use crate::log::maintenance::truncation::{self, CorruptAt, TruncationContext};
-use crate::protocol::ErrorCode;
 use crate::shard::context::ShardContext;
 use crate::shard::replicas::repairs::Repairs;
 use crate::shard::storage::LogStore;

@@ -5,9 +5,10 @@
 
 use std::rc::Rc;
 
+use wire::protocol::ErrorCode;
+use wire::record::{Rejected, Validated};
+
 use crate::log::journal::commit_group::EntryKind;
-use crate::protocol::ErrorCode;
-use crate::record::{Rejected, Validated};
 use crate::shard::Shard;
 use crate::shard::exchange::ProduceBatch;
 use crate::shard::message::Produced;

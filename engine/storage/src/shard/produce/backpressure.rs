@@ -10,11 +10,11 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_runtime::io::Instant;
 use futures_lite::future::or;
+use wire::protocol::ErrorCode;
 
-use crate::io::Instant;
 use crate::log::PartitionId;
-use crate::protocol::ErrorCode;
 use crate::shard::Shard;
 use crate::shard::message::{DiskRequest, Request};
 use crate::shard::storage::data_dirs::DirAssignment;

@@ -6,14 +6,15 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::io::Instant;
-use crate::io::local::Notify;
+use engine_metadata::metadata::mirrors::Cut;
+use engine_runtime::io::Instant;
+use engine_runtime::io::local::Notify;
+use wire::protocol::ErrorCode;
+use wire::record::batch::{BatchView, batches};
+use wire::record::control::{EndTransactionMarker, end_transaction_marker, is_revoking_marker, reset_marker};
+
 use crate::log::partition::reader::ReadOutcome;
 use crate::log::partition::replication::filler;
-use crate::metadata::mirrors::Cut;
-use crate::protocol::ErrorCode;
-use crate::record::batch::{BatchView, batches};
-use crate::record::control::{EndTransactionMarker, end_transaction_marker, is_revoking_marker, reset_marker};
 use crate::shard::Shard;
 use crate::shard::message::Produced;
 use crate::shard::mirroring::Leadership;

@@ -1,11 +1,11 @@
-//! Decides how much of the node's [allowance](crate::memory::Allowance) a produced batch needs.
+//! Decides how much of the node's [allowance](engine_runtime::memory::Allowance) a produced batch needs.
 //!
 //! A batch claims its memory once, for the larger of two phases. Validation needs the decompressor, the compressor and
 //! the recompressed batch. The append needs the recompressed batch and the journal's copy. The request itself has a
 //! permit of its own if it is oversized.
 
-use crate::memory::MemoryBudget;
-use crate::record::{BatchView, Rejected, TopicRules, ValidationLimits};
+use engine_runtime::memory::MemoryBudget;
+use wire::record::{BatchView, Rejected, TopicRules, ValidationLimits};
 
 /// The memory of one oversized batch, and the limits that keep its validation within that memory.
 #[derive(Debug, Clone, Copy)]

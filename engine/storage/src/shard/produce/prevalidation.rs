@@ -19,17 +19,18 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::configs::effective::TopicConfigResolver;
+use engine_metadata::metadata::image::Topic;
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{BYTES_PER_COST, TIME_SLICE, YieldBudget};
+use engine_runtime::memory::Class;
+use wire::protocol::{ErrorCode, Uuid};
+use wire::record::{Checked, TopicRules};
+
 use super::oversized;
 use super::slow_path::{BatchCounts, SlowBatch, SlowPath, Stage};
 use super::validator::{Outcome, Validator};
-use crate::io::local::Notify;
-use crate::io::{BYTES_PER_COST, TIME_SLICE, YieldBudget};
-use crate::memory::Class;
-use crate::metadata::MetadataImage;
-use crate::metadata::configs::effective::TopicConfigResolver;
-use crate::metadata::image::Topic;
-use crate::protocol::{ErrorCode, Uuid};
-use crate::record::{Checked, TopicRules};
 use crate::shard::context::ShardContext;
 use crate::shard::exchange::{Exchange, MAX_IDLE_CAPACITY, Prevalidation, ProduceBatch};
 use crate::shard::message::Origin;

@@ -21,14 +21,14 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{BYTES_PER_COST, Class, Instant, TIME_SLICE, YieldBudget};
 use futures_lite::future;
+use wire::protocol::{ApiKey, ErrorCode};
+use wire::record::{Checked, Rejected};
 
 use super::oversized::{self, MemoryPlan};
 use super::slow_path::{SlowBatch, Stage};
-use crate::io::local::Notify;
-use crate::io::{BYTES_PER_COST, Class, Instant, TIME_SLICE, YieldBudget};
-use crate::protocol::{ApiKey, ErrorCode};
-use crate::record::{Checked, Rejected};
 use crate::shard::Shard;
 use crate::shard::exchange::{MAX_IDLE_CAPACITY, Prevalidation, ProduceBatch};
 use crate::shard::message::{LogEnd, Origin, PartitionId, ProducePart};
@@ -70,7 +70,7 @@ impl Shard {
     ) -> ErrorCode {
         let budget = &self.context.memory_budget;
         // An oversized batch comes with its permit.
-        let mut memory = budget.empty_reservation(crate::memory::Class::Groups);
+        let mut memory = budget.empty_reservation(engine_runtime::memory::Class::Groups);
         memory.force_resize(if records.len() > budget.oversized_bytes() { 0 } else { records.len() });
         let pending = self.exchange.begin(1, &Notify::default());
         let now = self.context.io.now();

@@ -14,12 +14,13 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use crate::io::Instant;
-use crate::limits::PRODUCER_ADMISSION_BYTES;
+use engine_runtime::io::Instant;
+use engine_runtime::limits::PRODUCER_ADMISSION_BYTES;
+use wire::protocol::ErrorCode;
+use wire::record::batch::NO_SEQUENCE;
+
 use crate::log::producers::cache::{LruHandle, ProducerMemory, ProducerStore};
 use crate::log::producers::state::IncomingBatch;
-use crate::protocol::ErrorCode;
-use crate::record::batch::NO_SEQUENCE;
 
 /// Maximum number of a producer's later batches that are held back while the broker waits for it to resend a rejected
 /// batch. Holding back means answering with a retriable error.

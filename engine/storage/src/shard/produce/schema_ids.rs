@@ -11,9 +11,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::io::Instant;
-use crate::protocol::Uuid;
-use crate::record::{Checked, RecordPart, Rejected, UsedSchemaId};
+use engine_runtime::io::Instant;
+use wire::protocol::Uuid;
+use wire::record::{Checked, RecordPart, Rejected, UsedSchemaId};
+
 use crate::shard::context::ShardContext;
 
 /// The most ids that a shard remembers.

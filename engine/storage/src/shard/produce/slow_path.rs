@@ -9,13 +9,14 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
 
+use engine_runtime::io::Instant;
+use engine_runtime::io::local::Notify;
+use engine_runtime::memory::Permit;
+use wire::protocol::Uuid;
+use wire::record::ValidationLimits;
+
 use super::validator::{SlowValidation, Unfinished, Validator};
-use crate::io::Instant;
-use crate::io::local::Notify;
 use crate::log::PartitionId;
-use crate::memory::Permit;
-use crate::protocol::Uuid;
-use crate::record::ValidationLimits;
 use crate::shard::exchange::ProduceBatch;
 use crate::shard::message::Origin;
 

@@ -4,8 +4,9 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::io::YieldBudget;
-use crate::io::local::Notify;
+use engine_runtime::io::YieldBudget;
+use engine_runtime::io::local::Notify;
+
 use crate::log::PartitionId;
 use crate::shard::context::ShardContext;
 use crate::shard::partition::{CommitTarget, Partition};

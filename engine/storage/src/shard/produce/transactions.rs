@@ -8,10 +8,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::io::Instant;
-use crate::io::local::Notify;
-use crate::protocol::ErrorCode;
-use crate::record::control::MARKER_SIZE;
+use engine_runtime::io::Instant;
+use engine_runtime::io::local::Notify;
+use wire::protocol::ErrorCode;
+use wire::record::control::MARKER_SIZE;
+
 use crate::shard::Shard;
 use crate::shard::message::{
     ActiveProducer, MarkerPart, PartitionId, Produced, Reply, Verification, VerifyTransaction,

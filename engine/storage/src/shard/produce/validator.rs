@@ -10,13 +10,13 @@ use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_runtime::io::local::{FifoLock, Sender};
+use engine_runtime::io::{BYTES_PER_COST, Instant, Io, YieldBudget};
+use engine_runtime::limits::MAX_OVERSIZED_TURN;
 use futures_lite::future;
+use wire::record::{Checked, Rejected, Scratch, TopicRules, ValidationLimits, check_yielding};
 
 use super::oversized;
-use crate::io::local::{FifoLock, Sender};
-use crate::io::{BYTES_PER_COST, Instant, Io, YieldBudget};
-use crate::limits::MAX_OVERSIZED_TURN;
-use crate::record::{Checked, Rejected, Scratch, TopicRules, ValidationLimits, check_yielding};
 use crate::shard::context::ShardContext;
 use crate::shard::exchange::ProduceBatch;
 use crate::shard::partition::BatchRules;

@@ -10,10 +10,11 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use crate::io::Instant;
-use crate::limits::PRODUCER_ADMISSION_BYTES;
+use engine_runtime::io::Instant;
+use engine_runtime::limits::PRODUCER_ADMISSION_BYTES;
+use wire::protocol::ErrorCode;
+
 use crate::log::producers::cache::{LruHandle, ProducerMemory, ProducerStore};
-use crate::protocol::ErrorCode;
 use crate::shard::message::{VerificationGuard, VerifyTransaction};
 
 struct Entry {
@@ -160,9 +161,10 @@ impl Verifications {
 
 #[cfg(test)]
 mod tests {
+    use wire::protocol::Uuid;
+
     use super::*;
     use crate::log::PartitionId;
-    use crate::protocol::Uuid;
 
     fn request(first_sequence: i32) -> VerifyTransaction {
         let id = PartitionId { topic_id: Uuid([1; 16]), partition: 0 };

@@ -7,18 +7,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_runtime::io::{BYTES_PER_COST, YieldBudget};
+use engine_runtime::limits::MAX_REPLICATED_OFFSET;
 use futures_lite::future::or;
+use wire::protocol::ErrorCode;
+use wire::record::batch::{BatchView, batches};
 
 use super::links::LeaderLink;
 use super::log_reset::LogReset;
 use super::view;
-use crate::io::{BYTES_PER_COST, YieldBudget};
-use crate::limits::MAX_REPLICATED_OFFSET;
 use crate::log::partition::{SharedLog, replication};
 use crate::log::recovery::append_times::TimeSpan;
 use crate::log::{Log, PartitionId};
-use crate::protocol::ErrorCode;
-use crate::record::batch::{BatchView, batches};
 use crate::replication::Step;
 use crate::replication::message::{Append, AppendError, AppendResponse};
 use crate::shard::Shard;

@@ -13,18 +13,18 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_runtime::io::{BYTES_PER_COST, YieldBudget};
 use futures_lite::future::zip;
+use wire::record::batch::batches;
 
 use super::links::{Frame, Link};
 use super::throttles::{Backlog, Credit, Throttles, follower_rate, leader_rate, move_rate};
 use super::view;
-use crate::io::{BYTES_PER_COST, YieldBudget};
 use crate::log::PartitionId;
 use crate::log::maintenance::retention;
 use crate::log::partition::gaps;
 use crate::log::partition::reader::{ReadBounds, ReadOutcome, WaitPolicy};
 use crate::log::recovery::append_times::TimeSpan;
-use crate::record::batch::batches;
 use crate::replication::BrokerIncarnation;
 use crate::replication::message::{Append, AppendResponse, Message};
 use crate::shard::Shard;

@@ -13,33 +13,33 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine_metadata::metadata::brokers::Broker;
+use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
+use engine_metadata::metadata::{MetadataImage, features};
+use engine_runtime::io::local::{self, FifoLock, Notify};
+use engine_runtime::io::{Class, Instant, LocalFuture, Stream, YieldBudget};
+use engine_runtime::limits::MAX_REPLICATION_MEMORY_WAIT;
+use engine_runtime::link::connection::{
+    self, Channel, Greeting, MAX_FRAME_BYTES, Outbox, Preamble, RECONNECT_DELAY, Route, ShardPeer, ShutdownOnDrop,
+};
+use engine_runtime::link::field::variants;
+use engine_runtime::link::frame::Sender;
+use engine_runtime::link::reader::FrameReader;
+use engine_runtime::memory::{self, Permit, Reservation};
+use engine_runtime::stats::PeerStats;
+use engine_runtime::version::VersionOffer;
 use futures_lite::future::or;
+use wire::protocol::Uuid;
 
 use super::rpc::{RpcRequest, RpcResponse};
 use super::{Cluster, incarnation_of};
-use crate::io::local::{self, FifoLock, Notify};
-use crate::io::{Class, Instant, LocalFuture, Stream, YieldBudget};
-use crate::limits::MAX_REPLICATION_MEMORY_WAIT;
-use crate::link::connection::{
-    self, Channel, Greeting, MAX_FRAME_BYTES, Outbox, Preamble, RECONNECT_DELAY, Route, ShardPeer, ShutdownOnDrop,
-};
-use crate::link::field::variants;
-use crate::link::frame::Sender;
-use crate::link::reader::FrameReader;
 use crate::log::PartitionId;
-use crate::memory::{self, Permit, Reservation};
-use crate::metadata::brokers::Broker;
-use crate::metadata::partitions::{NO_LEADER, PartitionState};
-use crate::metadata::{MetadataImage, features};
-use crate::protocol::Uuid;
 use crate::replication::BrokerIncarnation;
 use crate::replication::message::{AppendResponse, Message};
 use crate::shard::Shard;
 use crate::shard::context::ShardContext;
 use crate::shard::message::{Reply, Request};
 use crate::shard::node_events::NodeWarning;
-use crate::stats::PeerStats;
-use crate::version::VersionOffer;
 
 /// Maximum bytes of responses that a follower may have waiting to be sent to its leader. At the limit, the follower
 /// applies backpressure: it stops reading the batches that the leader pushes, and queues no more keep-alives.
@@ -631,6 +631,6 @@ fn wrong_direction() -> io::Error {
 mod tests {
     #[test]
     fn frames_match_the_golden_files() {
-        crate::link::samples::check_golden::<super::Frame>("shard-messages");
+        engine_runtime::link::samples::check_golden::<super::Frame>("shard-messages");
     }
 }

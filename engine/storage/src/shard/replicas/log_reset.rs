@@ -14,19 +14,19 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_metadata::metadata::MetadataDelta;
+use engine_metadata::metadata::partitions::NO_EPOCH;
+use engine_runtime::io::Class;
+use engine_runtime::io::fault::DiskFault;
 use futures_lite::future::or;
 
 use super::{Replicated, view};
-use crate::io::Class;
-use crate::io::fault::DiskFault;
 use crate::log::maintenance::log_state::LogState;
 use crate::log::maintenance::truncation;
 use crate::log::partition::SharedLog;
 use crate::log::partition::activity::Activity;
 use crate::log::partition::remote::RemoteConflict;
 use crate::log::{CompactionBounds, Log, PartitionId};
-use crate::metadata::MetadataDelta;
-use crate::metadata::partitions::NO_EPOCH;
 use crate::shard::Shard;
 use crate::shard::message::{LogStateRequest, Reply, Request};
 

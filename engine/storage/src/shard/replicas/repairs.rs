@@ -13,16 +13,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::io::local::Notify;
+use engine_runtime::limits::DISK_READ_BYTES;
 use futures_lite::future::or;
+use wire::record::batch::batches;
 
-use crate::io::fault::DiskFault;
-use crate::io::local::Notify;
-use crate::limits::DISK_READ_BYTES;
 use crate::log::PartitionId;
 use crate::log::maintenance::repair::{self, RangeStatus, RepairRegion};
 use crate::log::partition::SharedLog;
 use crate::log::partition::reader::{self, ReadOutcome};
-use crate::record::batch::batches;
 use crate::shard::context::ShardContext;
 use crate::shard::corruption_log::{CorruptionLog, Unrepaired};
 use crate::shard::message::{RepairRange, Reply, Request};

@@ -5,17 +5,17 @@
 //! follower's disk space, measure consumer lag, append dead letters, and serve the rounds of mirrors.
 
 use bytes::Bytes;
+use engine_coordinator::coordinator::group::mirrored::MirroredOffsets;
+use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
+use engine_coordinator::coordinator::share_state::{ShareReply, ShareRequest};
+use engine_coordinator::coordinator::transaction::state::Partitions;
+use engine_coordinator::coordinator::transaction::{TransactionReply, TransactionRequest};
+use engine_coordinator::coordinator::{self, Producer};
+use engine_metadata::metadata::MetadataImage;
+use engine_runtime::link::field::{fields, variants};
+use wire::protocol::ErrorCode;
 
-use crate::coordinator::group::mirrored::MirroredOffsets;
-use crate::coordinator::group::{GroupReply, GroupRequest};
-use crate::coordinator::share_state::{ShareReply, ShareRequest};
-use crate::coordinator::transaction::state::Partitions;
-use crate::coordinator::transaction::{TransactionReply, TransactionRequest};
-use crate::coordinator::{self, Producer};
-use crate::link::field::{fields, variants};
 use crate::log::PartitionId;
-use crate::metadata::MetadataImage;
-use crate::protocol::ErrorCode;
 use crate::shard::message::{
     LagOrigin, ListOffset, ListedOffset, LogStateRequest, MarkerPart, MirrorProgress, PartitionLag, ReclaimPart,
     RepairRange, Reply, Request, SharePartitionIds,

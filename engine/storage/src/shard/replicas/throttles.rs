@@ -12,9 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
-use crate::io::SharedRateLimiter;
-use crate::metadata::configs::list;
-use crate::metadata::image::Topic;
+use engine_metadata::metadata::configs::list;
+use engine_metadata::metadata::image::Topic;
+use engine_runtime::io::SharedRateLimiter;
+
 use crate::shard::context::ShardContext;
 
 /// Returns this broker's `leader.replication.throttled.rate`, in bytes per second.
@@ -169,8 +170,9 @@ impl ReplicaList {
 
 #[cfg(test)]
 mod tests {
+    use wire::protocol::Uuid;
+
     use super::*;
-    use crate::protocol::Uuid;
 
     #[test]
     fn only_a_smaller_backlog_counts_against_a_move() {

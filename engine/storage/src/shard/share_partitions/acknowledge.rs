@@ -3,14 +3,15 @@
 
 use std::rc::Rc;
 
+use engine_coordinator::coordinator::share_state::{ShareAction, ShareReply, ShareStateError, UNKNOWN};
+use engine_coordinator::sharing::partition::{AcknowledgeError, StateWrite, TOO_MANY_ENTRIES};
+use engine_runtime::io::{Class, YieldBudget, local};
+use engine_runtime::stats::limits::Limit;
+use wire::protocol::ErrorCode;
+
 use super::loading::to_member_error;
 use super::{Shares, State};
-use crate::coordinator::share_state::{ShareAction, ShareReply, ShareStateError, UNKNOWN};
-use crate::io::{Class, YieldBudget, local};
-use crate::protocol::ErrorCode;
 use crate::shard::message::{PartitionId, ShareAcknowledge, SharePartitionIds, ShareRejection};
-use crate::sharing::partition::{AcknowledgeError, StateWrite, TOO_MANY_ENTRIES};
-use crate::stats::limits::Limit;
 
 const NOT_HOSTED: ShareRejection =
     ShareRejection(ErrorCode::UnknownTopicOrPartition, "This server does not host this topic-partition.");

@@ -5,15 +5,15 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_coordinator::fetching::watch::{Marks, Slot, VisibleEnd};
+use engine_coordinator::sharing::partition::{FetchedBatches, SharePartition, SharePartitionConfig, Span};
+use engine_runtime::io::YieldBudget;
+use wire::protocol::ErrorCode;
+use wire::record::{BatchView, batches, control};
 
 use super::{GroupRules, Shares, State};
-use crate::fetching::watch::{Marks, Slot, VisibleEnd};
-use crate::io::YieldBudget;
-use crate::protocol::ErrorCode;
-use crate::record::{BatchView, batches, control};
 use crate::shard::message::{PartitionId, ReadFrom, ReadPart, ShareAcquire, ShareAcquired, ShareObservation, Watcher};
 use crate::shard::replicas::repairs::REPAIR_TIMEOUT;
-use crate::sharing::partition::{FetchedBatches, SharePartition, SharePartitionConfig, Span};
 
 /// Maximum number of log reads for one share partition in one request. A read is repeated when the offsets that it
 /// asked for turn out to be deleted or corrupt.
@@ -387,9 +387,10 @@ fn slice(chunks: Vec<Bytes>, range: Span) -> Vec<Bytes> {
 
 #[cfg(test)]
 mod tests {
+    use wire::record::BatchBuilder;
+    use wire::record::control::{EndTransactionMarker, end_transaction_marker};
+
     use super::*;
-    use crate::record::BatchBuilder;
-    use crate::record::control::{EndTransactionMarker, end_transaction_marker};
 
     fn batch(base_offset: i64, records: usize, producer: Option<i64>) -> Vec<u8> {
         let mut builder = BatchBuilder::new();
@@ -398,14 +399,14 @@ mod tests {
         }
         (0..records).for_each(|_| builder.append(0, None, Some(b"value"), &[]));
         let mut bytes = builder.finish();
-        crate::record::batch::set_base_offset(&mut bytes, base_offset);
+        wire::record::batch::set_base_offset(&mut bytes, base_offset);
         bytes
     }
 
     fn marker(base_offset: i64, producer_id: i64, committed: bool) -> Vec<u8> {
         let marker = EndTransactionMarker { committed, producer_id, producer_epoch: 0, coordinator_epoch: 0 };
         let mut bytes = end_transaction_marker(&marker, 0).to_vec();
-        crate::record::batch::set_base_offset(&mut bytes, base_offset);
+        wire::record::batch::set_base_offset(&mut bytes, base_offset);
         bytes
     }
 

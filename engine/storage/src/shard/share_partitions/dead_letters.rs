@@ -14,21 +14,21 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_coordinator::sharing::partition::{DeadLetters, Span};
+use engine_metadata::metadata::configs::effective::TopicConfigResolver;
+use engine_metadata::metadata::dead_letters::DeadLetterQueue;
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Class, Instant};
+use engine_runtime::memory::heap::{block_bytes, node_bytes};
 use futures_lite::future::or;
+use wire::protocol::ErrorCode;
+use wire::record::batches;
 
 use self::batch::{LetterBatch, Source};
 use super::{Shares, State};
-use crate::io::local::Notify;
-use crate::io::{Class, Instant};
-use crate::memory::heap::{block_bytes, node_bytes};
-use crate::metadata::configs::effective::TopicConfigResolver;
-use crate::metadata::dead_letters::DeadLetterQueue;
-use crate::protocol::ErrorCode;
-use crate::record::batches;
 use crate::shard::message::{PartitionId, ReadFrom, Reply, Request};
 use crate::shard::produce::queue::APPEND_TIMEOUT;
 use crate::shard::replicas::repairs::REPAIR_TIMEOUT;
-use crate::sharing::partition::{DeadLetters, Span};
 
 /// The most rounds that run at a time on one core.
 const MAX_TASKS: usize = 4;

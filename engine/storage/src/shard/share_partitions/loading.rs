@@ -4,16 +4,17 @@
 
 use std::rc::Rc;
 
+use engine_coordinator::coordinator::share_state::{ShareAction, SharePartitionKey, ShareReply, ShareRequest};
+use engine_coordinator::coordinator::{self, SHARE_TOPIC, partition_of};
+use engine_coordinator::sharing::partition::SharePartition;
+use engine_metadata::metadata::configs::resource_configs::ShareOffsetReset;
+use engine_runtime::io::Class;
+use engine_runtime::limits::{SHARE_COORDINATOR_RETRY, SHARE_COORDINATOR_TIMEOUT};
+use engine_runtime::stats::limits::Limit;
+use wire::protocol::ErrorCode;
+
 use super::{Entry, Shares, State};
-use crate::coordinator::share_state::{ShareAction, SharePartitionKey, ShareReply, ShareRequest};
-use crate::coordinator::{self, SHARE_TOPIC, partition_of};
-use crate::io::Class;
-use crate::limits::{SHARE_COORDINATOR_RETRY, SHARE_COORDINATOR_TIMEOUT};
-use crate::metadata::configs::resource_configs::ShareOffsetReset;
-use crate::protocol::ErrorCode;
 use crate::shard::message::{ListOffset, PartitionId, Reply, Request};
-use crate::sharing::partition::SharePartition;
-use crate::stats::limits::Limit;
 
 impl Shares {
     /// Starts loading a share partition.

@@ -11,10 +11,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_runtime::io::LocalFuture;
+use engine_runtime::memory::Permit;
 use futures_lite::future::zip;
+use wire::record::batch::batches;
 
 use super::LogStore;
-use crate::io::LocalFuture;
 use crate::log::journal::commit_group::Entry;
 use crate::log::maintenance::truncation;
 use crate::log::partition::direct::replay::{replay_in_place, steps_in_place};
@@ -22,8 +24,6 @@ use crate::log::partition::{SharedLog, directory};
 use crate::log::recovery::ReplayStep;
 use crate::log::segment::chunk::batches_in;
 use crate::log::{Log, PartitionId};
-use crate::memory::Permit;
-use crate::record::batch::batches;
 use crate::shard::context::ShardContext;
 use crate::shard::corruption_log::format_ranges;
 
@@ -227,7 +227,7 @@ impl Adopter {
     }
 
     /// Gives the new journal `files` of an old journal for reuse.
-    pub fn add_free_journal_files(&self, files: Vec<crate::io::File>) {
+    pub fn add_free_journal_files(&self, files: Vec<engine_runtime::io::File>) {
         self.context.journal.add_free(files);
     }
 }

@@ -11,8 +11,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use crate::io::Io;
-use crate::limits::disk_full_threshold;
+use engine_runtime::io::Io;
+use engine_runtime::limits::disk_full_threshold;
+
 use crate::log::journal::device::Device;
 use crate::log::segment::trash::Trash;
 use crate::shard::message::{DirUsage, QuotaGrant};

@@ -10,12 +10,13 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_runtime::io::LocalFuture;
+use engine_runtime::io::fault::{DiskFault, Exhausted};
+use engine_runtime::io::local::Notify;
+use engine_runtime::limits::{JOURNAL_FILES, disk_full_threshold};
+
 use super::LogStore;
 use super::max_disk::MaxDisk;
-use crate::io::LocalFuture;
-use crate::io::fault::{DiskFault, Exhausted};
-use crate::io::local::Notify;
-use crate::limits::{JOURNAL_FILES, disk_full_threshold};
 use crate::log::journal::reserve::{StartupReserve, startup_bytes};
 use crate::log::partition::SharedLog;
 use crate::shard::context::ShardContext;

@@ -16,6 +16,10 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Class, DiskSpace, YieldBudget};
+use engine_runtime::limits::{JOURNAL_FILES, disk_full_threshold};
+use engine_runtime::stats::DirSpace;
 use futures_lite::future::or;
 
 use super::LogStore;
@@ -24,14 +28,10 @@ use super::disk_errors::DiskHealth;
 use super::file_scan::FileScan;
 use super::housekeeping::Housekeeper;
 use super::max_disk::{LimitStates, MaxDiskEnforcer, Verdict, is_temporary};
-use crate::io::local::Notify;
-use crate::io::{Class, DiskSpace, YieldBudget};
-use crate::limits::{JOURNAL_FILES, disk_full_threshold};
 use crate::log::PartitionId;
 use crate::shard::context::ShardContext;
 use crate::shard::message::{DirUsage, DiskReply, DiskRequest, QuotaGrant, ReplicaSpace};
 use crate::shard::upcalls::{RequestRouter, Upcall};
-use crate::stats::DirSpace;
 
 /// Interval between disk usage checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);

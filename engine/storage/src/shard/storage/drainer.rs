@@ -14,14 +14,17 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_runtime::io::Class;
+use engine_runtime::limits::{
+    COPY_FORWARD_BYTES, DRAIN_BYTES, JOURNAL_FILES, NODE_DRAIN_WINDOW_BYTES, TAIL_EVICTION_BATCH,
+};
+use wire::record::crc;
+
 use super::LogStore;
 use super::disk_errors::DiskHealth;
-use crate::io::Class;
-use crate::limits::{COPY_FORWARD_BYTES, DRAIN_BYTES, JOURNAL_FILES, NODE_DRAIN_WINDOW_BYTES, TAIL_EVICTION_BATCH};
 use crate::log::partition::drain::{self, Pacing};
 use crate::log::partition::{DirtyList, SharedLog};
 use crate::log::{Log, PartitionId};
-use crate::record::crc;
 use crate::shard::context::ShardContext;
 
 /// The most full journal files that undrained batches may keep in use. Of the others, one is being written, one is the

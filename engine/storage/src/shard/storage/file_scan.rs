@@ -12,15 +12,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine_metadata::metadata::MetadataImage;
+use engine_runtime::io::buffer::BLOCK;
+use engine_runtime::io::{TIME_SLICE, YieldBudget};
+
 use super::LogStore;
 use super::removal::PENDING_DELETE_PREFIX;
-use crate::io::buffer::BLOCK;
-use crate::io::{TIME_SLICE, YieldBudget};
 use crate::log::journal::{file_number, reserve};
 use crate::log::maintenance::relocation::parse_staging_name;
 use crate::log::partition::directory::parse_fallback_name;
 use crate::log::segment::{SegmentName, trash};
-use crate::metadata::MetadataImage;
 use crate::shard::context::ShardContext;
 
 /// The shortest pause between two scans.

@@ -10,6 +10,14 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_runtime::io::buffer::trim_pool;
+use engine_runtime::io::fault::{DiskFault, Exhausted};
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Class, Instant, LocalFuture, TIME_SLICE, YieldBudget};
+use engine_runtime::limits::{
+    COPY_FORWARD_BYTES, DRAIN_BYTES, FILE_CHECK_INTERVAL, JOURNAL_FILES, MAX_FORWARD_COPIES,
+    MAX_IDLE_DRAINS_PER_CHECKPOINT, POOL_TRIM_INTERVAL, PRODUCER_EXPIRY_BATCH,
+};
 use futures_lite::future::or;
 
 use super::LogStore;
@@ -18,14 +26,6 @@ use super::disk_errors::{DiskHealth, RETRY_DELAY};
 use super::drainer::Drainer;
 use super::journal_bypass::JournalBypass;
 use super::removal::Removal;
-use crate::io::buffer::trim_pool;
-use crate::io::fault::{DiskFault, Exhausted};
-use crate::io::local::Notify;
-use crate::io::{Class, Instant, LocalFuture, TIME_SLICE, YieldBudget};
-use crate::limits::{
-    COPY_FORWARD_BYTES, DRAIN_BYTES, FILE_CHECK_INTERVAL, JOURNAL_FILES, MAX_FORWARD_COPIES,
-    MAX_IDLE_DRAINS_PER_CHECKPOINT, POOL_TRIM_INTERVAL, PRODUCER_EXPIRY_BATCH,
-};
 use crate::log::maintenance::prune;
 use crate::log::maintenance::retention;
 use crate::log::partition::activity::Activity;

@@ -19,8 +19,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use engine_runtime::io::{DiskActivity, Io};
+
 use super::data_dirs::DirAssignment;
-use crate::io::{DiskActivity, Io};
 
 /// The time without a completed write after which a single node reports a disk.
 const SINGLE_NODE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -12,12 +12,12 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Class, Instant};
 use futures_lite::future::or;
 
 use super::LogStore;
 use super::disk_errors::DiskHealth;
-use crate::io::local::Notify;
-use crate::io::{Class, Instant};
 use crate::log::Log;
 use crate::log::partition::SharedLog;
 use crate::log::partition::direct::{DirectWriter, WriterState, is_failed_flush};

@@ -24,18 +24,19 @@
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_metadata::metadata::operations::can_revert;
+use engine_runtime::io::{DiskSpace, Instant, YieldBudget};
+use engine_runtime::stats::FullReason;
+
 use super::LogStore;
 use super::disk_quota::{Disk, ShardUsage};
 use super::file_scan::ScannedBytes;
-use crate::io::{DiskSpace, Instant, YieldBudget};
 use crate::log::PartitionId;
 use crate::log::partition::SharedLog;
-use crate::metadata::operations::can_revert;
 use crate::shard::context::{ShardContext, logs};
 use crate::shard::message::{DiskReply, DiskRequest, QuotaGrant, ReplicaSpace};
 use crate::shard::partition::Partition;
 use crate::shard::upcalls::{RequestRouter, Upcall};
-use crate::stats::FullReason;
 
 /// Limit on a broker's disk usage (`--max-disk`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -21,18 +21,18 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use engine_metadata::metadata::image::Topic;
+use engine_runtime::io::fault::{DiskFault, Exhausted, retry_on_exhaustion};
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Class, Instant, Io};
 use futures_lite::future::or;
+use wire::protocol::Uuid;
 
 use super::LogStore;
-use crate::io::fault::{DiskFault, Exhausted, retry_on_exhaustion};
-use crate::io::local::Notify;
-use crate::io::{Class, Instant, Io};
 use crate::log::PartitionId;
 use crate::log::partition::SharedLog;
 use crate::log::partition::directory::{self, DirContents};
 use crate::log::segment::trash::Trash;
-use crate::metadata::image::Topic;
-use crate::protocol::Uuid;
 use crate::shard::context::ShardContext;
 
 /// Name prefix of a directory that is pending deletion.

@@ -2,24 +2,24 @@
 //! not in a segment yet or are likely to be read.
 //!
 //! Invariant: a batch is never evicted before it is written to its segment. After that, it is evicted as needed to stay
-//! within the cache budget. That budget comes from the node's [pool](crate::memory::CachePool), and
-//! shrinks while the node's [allowance](crate::memory::Allowance) is in use.
+//! within the cache budget. That budget comes from the node's [pool](engine_runtime::memory::CachePool), and
+//! shrinks while the node's [allowance](engine_runtime::memory::Allowance) is in use.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_runtime::io::Instant;
+use engine_runtime::io::buffer::arena::BlockId;
+use engine_runtime::io::buffer::{pool_limit, set_pool_limit};
+use engine_runtime::limits::TAIL_EVICTION_BATCH;
+use engine_runtime::memory::{CacheGrant, CacheUsage, Class as Memory, Reservation};
 use futures_lite::future::or;
 
-use crate::io::Instant;
-use crate::io::buffer::arena::BlockId;
-use crate::io::buffer::{pool_limit, set_pool_limit};
-use crate::limits::TAIL_EVICTION_BATCH;
 use crate::log::PartitionId;
 use crate::log::partition::tail_cache::TailCache;
 use crate::log::partition::undrained::UndrainedTotal;
-use crate::memory::{CacheGrant, CacheUsage, Class as Memory, Reservation};
 use crate::shard::context::ShardContext;
 
 /// Maximum number of cached chunks of batches that are examined in one time slice, before yielding to other tasks.

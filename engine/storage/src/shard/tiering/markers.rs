@@ -10,15 +10,16 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use wire::record::batches;
+use wire::record::control::{
+    EndTransactionMarker, end_transaction_marker, is_revoking_marker, parse_marker, revoking_marker,
+};
+
 use super::round::Leadership;
 use crate::log::Log;
 use crate::log::maintenance::log_state::LogState;
 use crate::log::partition::reader::ReadOutcome;
 use crate::log::producers::state::ActiveProducer;
-use crate::record::batches;
-use crate::record::control::{
-    EndTransactionMarker, end_transaction_marker, is_revoking_marker, parse_marker, revoking_marker,
-};
 use crate::remote::manifest::{BatchId, CrossingTransaction, Outcome};
 use crate::remote::writer::RoundError;
 

@@ -7,14 +7,15 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_metadata::metadata::remote::RemoteChange;
+use engine_runtime::io::Instant;
+use engine_runtime::io::store::StoreError;
+use engine_runtime::stats::RemoteTask;
+use wire::protocol::Uuid;
+
 use super::RemoteTier;
-use crate::io::Instant;
-use crate::io::store::StoreError;
-use crate::metadata::remote::RemoteChange;
-use crate::protocol::Uuid;
 use crate::remote::backoff::Backoff;
 use crate::remote::names;
-use crate::stats::RemoteTask;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const LATE_WRITE_DELAY: Duration = Duration::from_hours(1);

@@ -9,10 +9,12 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_metadata::metadata::remote::RemotePointer;
+use engine_metadata::metadata::remote::{ObjectSummary, PointerChange, RemoteChange};
+use engine_runtime::io::YieldBudget;
+use engine_runtime::io::store::StoreErrorKind;
 
 use super::RemoteTier;
-use crate::io::YieldBudget;
-use crate::io::store::StoreErrorKind;
 use crate::log::PartitionId;
 use crate::log::maintenance::log_state::LogState;
 use crate::log::maintenance::retention;
@@ -23,8 +25,6 @@ use crate::log::partition::lag::earliest_append_s;
 use crate::log::partition::reader::{self, ReadOutcome};
 use crate::log::partition::remote::RemoteRange;
 use crate::log::segment::Segment;
-use crate::metadata::remote::RemotePointer;
-use crate::metadata::remote::{ObjectSummary, PointerChange, RemoteChange};
 use crate::remote::backup::{Dated, Position};
 use crate::remote::listing::{Listing, NameLookup};
 use crate::remote::manifest::{Entry, Manifest};

@@ -12,16 +12,17 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_metadata::metadata::remote::{PointerChange, RemoteChange};
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Class, Instant, YieldBudget};
+use engine_runtime::stats::RemoteTask;
 use futures_lite::future::or;
 
 use super::RemoteTier;
 use super::markers::lost_markers;
 use super::round::{Leadership, WrittenRound};
-use crate::io::local::Notify;
-use crate::io::{Class, Instant, YieldBudget};
 use crate::log::PartitionId;
 use crate::log::maintenance::retention;
-use crate::metadata::remote::{PointerChange, RemoteChange};
 use crate::remote::backoff::Backoff;
 use crate::remote::client::LaneLimits;
 use crate::remote::memory::MemoryPool;
@@ -32,7 +33,6 @@ use crate::shard::message::TierStatus;
 use crate::shard::partition::Partition;
 use crate::shard::storage::LogStore;
 use crate::shard::upcalls::{ReplicaEvents, Upcall};
-use crate::stats::RemoteTask;
 
 /// The memory for upload buffers, in 64ths of the core's memory.
 const BUFFER_SHARES: usize = 2;

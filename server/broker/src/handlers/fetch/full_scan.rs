@@ -4,11 +4,11 @@
 
 use std::time::Duration;
 
-use engine::fetching::{FetchEntry, FetchPartitions, PartitionOffsets, TopicKey};
-use engine::io::YieldBudget;
-use engine::metadata::image::{MetadataImage, Topic};
-use engine::protocol::ErrorCode;
-use engine::shard::message::{Read, ReadFrom, ReadPart, Reply, Request};
+use engine_coordinator::fetching::{FetchEntry, FetchPartitions, PartitionOffsets, TopicKey};
+use engine_metadata::metadata::image::{MetadataImage, Topic};
+use engine_runtime::io::YieldBudget;
+use engine_storage::shard::message::{Read, ReadFrom, ReadPart, Reply, Request};
+use wire::protocol::ErrorCode;
 
 use super::{follower_in_rack, read_from};
 use crate::broker::Broker;

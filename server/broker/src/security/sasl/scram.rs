@@ -7,10 +7,10 @@
 use std::num::NonZeroU32;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-pub use engine::client::scram::Login;
-use engine::client::scram::salted_password;
-use engine::controller::scram::{MIN_ITERATIONS, SaltedPassword};
-use engine::metadata::scram::{ScramCredential, ScramMechanism};
+pub use engine_client::scram::Login;
+use engine_client::scram::salted_password;
+use engine_control::controller::scram::{MIN_ITERATIONS, SaltedPassword};
+use engine_metadata::metadata::scram::{ScramCredential, ScramMechanism};
 
 use super::{Identity, Mechanism, SaslContext, SaslFailure, constant_time_eq, parse_gs2_header, unescaped};
 use crate::security::principal::user_of;
@@ -176,10 +176,10 @@ pub fn salted(mechanism: ScramMechanism, password: &str, random: &dyn Fn() -> u6
 
 #[cfg(test)]
 mod tests {
-    use engine::metadata::image::MetadataImage;
+    use ScramMechanism::Sha256;
+    use engine_metadata::metadata::image::MetadataImage;
 
     use super::*;
-    use ScramMechanism::Sha256;
 
     fn with_user(password: &str) -> MetadataImage {
         let SaltedPassword { salt, salted_password, iterations } = salted(Sha256, password, &|| u64::MAX);

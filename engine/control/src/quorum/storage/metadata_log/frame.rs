@@ -5,9 +5,8 @@
 //! number and the previous frame's CRC, so a stale or misplaced frame is never accepted. This module does no I/O.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-
-use crate::io::buffer::{BLOCK, Buffer, round_up};
-use crate::version::FORMAT;
+use engine_runtime::io::buffer::{BLOCK, Buffer, round_up};
+use engine_runtime::version::FORMAT;
 
 /// Maximum payload size of one frame, in bytes.
 pub(super) const MAX_PAYLOAD_BYTES: usize = 16 << 20;
@@ -193,9 +192,9 @@ mod tests {
         let header = FileHeader { generation: 1, nonce: 2, snapshot_end: 3, snapshot_index: 4 };
         let link = ChainLink { nonce: 2, sequence: 5, previous_crc: 6 };
         let batch = Batch { term: 7, index: 8, count: 9, payload: Bytes::from_static(b"records") };
-        crate::link::golden::Samples::default()
+        engine_runtime::link::golden::Samples::default()
             .bytes("a file header", &header.encode())
             .bytes("a frame", &encode(&link, &batch).0)
-            .check("metadata-log", crate::version::Version::V1);
+            .check("metadata-log", engine_runtime::version::Version::V1);
     }
 }

@@ -6,9 +6,10 @@
 //!   files.
 //! - If a later batch exists, acknowledged records are lost and recovery fails.
 
+use engine_runtime::io::buffer::BLOCK;
+
 use super::MetadataLogError;
 use super::frame::{self, Batch, ChainLink, FRAMES_START, FileHeader};
-use crate::io::buffer::BLOCK;
 
 /// The smallest unit in which an interrupted write can reach a disk.
 const SECTOR_BYTES: usize = 512;

@@ -1,8 +1,9 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
+use engine_runtime::io::sim::{CrashKind, FaultClass, Faults, NodeId, World};
+
 use super::*;
-use crate::io::sim::{CrashKind, FaultClass, Faults, NodeId, World};
 
 const DIRECTORY: &str = "/@metadata";
 
@@ -463,7 +464,7 @@ fn a_log_that_grows_during_its_inspection_is_not_corrupt() {
         let node = world.add_node();
         append_some(&world, node, 1);
         misleading_reads += world.block_on(node, async move |io: Io| {
-            io.spawn(crate::io::Class::Foreground, append_forever(io.clone(), Rc::default()));
+            io.spawn(engine_runtime::io::Class::Foreground, append_forever(io.clone(), Rc::default()));
             let mut misleading_reads = 0;
             for _ in 0..20 {
                 let copies = UnlockedCopies::read(&io, directory()).await.expect("no faults");

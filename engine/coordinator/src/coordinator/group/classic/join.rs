@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use engine_runtime::stats::limits::Limit;
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
 
 use super::{
     ClassicGroup, ClassicGroupState, JoinDeadline, MEMBER_ID_REQUIRED_VERSION, Member, NEW_MEMBER_JOIN_TIMEOUT_MS,
@@ -11,9 +14,6 @@ use super::{
 };
 use crate::coordinator::Ticket;
 use crate::coordinator::group::{Client, GroupContext, GroupReply};
-use crate::protocol::ErrorCode;
-use crate::protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
-use crate::stats::limits::Limit;
 
 /// The minimum time by which a rebalance extends its wait for JoinGroup requests, in milliseconds.
 ///

@@ -1,8 +1,11 @@
 //! The memory use of a classic group.
 
+use engine_runtime::memory::heap::{
+    block_bytes, named_bytes, optional_bytes, release_if_empty, shared_bytes, tree_bytes,
+};
+
 use super::{ClassicGroup, Member, member_bytes};
 use crate::coordinator::group::memory::protocols_memory;
-use crate::memory::heap::{block_bytes, named_bytes, optional_bytes, release_if_empty, shared_bytes, tree_bytes};
 
 impl ClassicGroup {
     /// Frees the group's empty maps, and returns an upper limit on its memory use in bytes, excluding the group id.

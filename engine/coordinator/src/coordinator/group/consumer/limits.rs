@@ -1,12 +1,13 @@
 //! The memory use of a consumer group, and the limits on its subscriptions.
 
+use engine_runtime::memory::heap::{named_bytes, optional_bytes, release_if_empty};
+use wire::protocol::messages::consumer_group_heartbeat::ConsumerGroupHeartbeatRequest;
+
 use super::{ConsumerDetails, ConsumerGroup, GroupError, Member, MemberMetadata};
 use crate::coordinator::group::Client;
 use crate::coordinator::group::membership::MemberState;
 use crate::coordinator::group::memory::protocols_memory;
 use crate::coordinator::group::subscriptions::TopicNames;
-use crate::memory::heap::{named_bytes, optional_bytes, release_if_empty};
-use crate::protocol::messages::consumer_group_heartbeat::ConsumerGroupHeartbeatRequest;
 
 impl ConsumerGroup {
     /// Returns an upper limit on the memory of the regexes and of the members' details, in bytes.

@@ -7,6 +7,15 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use wire::protocol::data::ConsumerProtocolAssignment;
+use wire::protocol::data::consumer_protocol_assignment::TopicPartition;
+use wire::protocol::messages::heartbeat::HeartbeatRequest;
+use wire::protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
+use wire::protocol::messages::leave_group::{MemberIdentity, MemberResponse};
+use wire::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
+use wire::protocol::value::encode_value;
+use wire::protocol::{Decoder, ErrorCode, Message, Uuid};
+
 use super::records::Change;
 use super::{
     Assignment, ClassicMetadata, ConsumerDetails, ConsumerGroup, CurrentAssignment, GroupError, Member, MemberMetadata,
@@ -20,14 +29,6 @@ use crate::coordinator::group::membership::{
 use crate::coordinator::group::records::{assignment, member_keys_bytes};
 use crate::coordinator::group::{Client, GroupContext, GroupReply};
 use crate::coordinator::{Ticket, Topics};
-use crate::protocol::data::ConsumerProtocolAssignment;
-use crate::protocol::data::consumer_protocol_assignment::TopicPartition;
-use crate::protocol::messages::heartbeat::HeartbeatRequest;
-use crate::protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
-use crate::protocol::messages::leave_group::{MemberIdentity, MemberResponse};
-use crate::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
-use crate::protocol::value::encode_value;
-use crate::protocol::{Decoder, ErrorCode, Message, Uuid};
 
 impl ConsumerGroup {
     /// Handles JoinGroup from a classic member.

@@ -5,6 +5,23 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use wire::protocol::data::consumer_group_current_member_assignment_value::{
+    ConsumerGroupCurrentMemberAssignmentValue, TopicPartitions,
+};
+use wire::protocol::data::consumer_group_member_metadata_value::{
+    ClassicMemberMetadata, ClassicProtocol, ConsumerGroupMemberMetadataValue,
+};
+use wire::protocol::data::consumer_group_regular_expression_value::ConsumerGroupRegularExpressionValue;
+use wire::protocol::data::consumer_group_target_assignment_member_value::{
+    ConsumerGroupTargetAssignmentMemberValue, TopicPartition,
+};
+use wire::protocol::data::{
+    ConsumerGroupCurrentMemberAssignmentKey, ConsumerGroupMemberMetadataKey, ConsumerGroupMetadataKey,
+    ConsumerGroupMetadataValue, ConsumerGroupRegularExpressionKey, ConsumerGroupTargetAssignmentMemberKey,
+    ConsumerGroupTargetAssignmentMetadataKey, ConsumerGroupTargetAssignmentMetadataValue,
+};
+use wire::protocol::value::{decode_key, decode_value, encode_key};
+use wire::protocol::{DecodeError, RecordData, Uuid};
 
 use super::{Assignment, ClassicMetadata, ConsumerDetails, ConsumerGroup, CurrentAssignment, MemberMetadata};
 use crate::coordinator::Record;
@@ -14,23 +31,6 @@ use crate::coordinator::group::records::{
     self, STRINGS_FIT, assignment, impl_change_codec, impl_partition_targets, value,
 };
 use crate::coordinator::group::subscriptions::TopicNames;
-use crate::protocol::data::consumer_group_current_member_assignment_value::{
-    ConsumerGroupCurrentMemberAssignmentValue, TopicPartitions,
-};
-use crate::protocol::data::consumer_group_member_metadata_value::{
-    ClassicMemberMetadata, ClassicProtocol, ConsumerGroupMemberMetadataValue,
-};
-use crate::protocol::data::consumer_group_regular_expression_value::ConsumerGroupRegularExpressionValue;
-use crate::protocol::data::consumer_group_target_assignment_member_value::{
-    ConsumerGroupTargetAssignmentMemberValue, TopicPartition,
-};
-use crate::protocol::data::{
-    ConsumerGroupCurrentMemberAssignmentKey, ConsumerGroupMemberMetadataKey, ConsumerGroupMetadataKey,
-    ConsumerGroupMetadataValue, ConsumerGroupRegularExpressionKey, ConsumerGroupTargetAssignmentMemberKey,
-    ConsumerGroupTargetAssignmentMetadataKey, ConsumerGroupTargetAssignmentMetadataValue,
-};
-use crate::protocol::value::{decode_key, decode_value, encode_key};
-use crate::protocol::{DecodeError, RecordData, Uuid};
 
 /// A state change of a consumer group, stored as one record.
 pub(crate) type Change = records::Change<Uuid, ConsumerDetails, ConsumerChange>;

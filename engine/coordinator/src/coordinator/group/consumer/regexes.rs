@@ -14,15 +14,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use engine_runtime::limits::MAX_STEP_BYTES;
+use engine_runtime::memory::heap::block_bytes;
+use wire::protocol::ErrorCode;
+
 use super::records::{Change, ConsumerChange};
 use super::{ConsumerGroup, GroupContext, GroupError, fail};
 use crate::coordinator::Topics;
 use crate::coordinator::group::VisibleTopics;
 use crate::coordinator::group::subscriptions::TopicNames;
 use crate::coordinator::pattern::Pattern;
-use crate::limits::MAX_STEP_BYTES;
-use crate::memory::heap::block_bytes;
-use crate::protocol::ErrorCode;
 
 /// Why a regex is rejected whose topics cannot be stored.
 const TOO_MANY_TOPICS: &str =

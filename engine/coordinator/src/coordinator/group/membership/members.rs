@@ -1,13 +1,14 @@
 //! Identifies the sender of a request among a group's members, and removes members.
 
+use engine_runtime::limits::INCREMENTAL_STEP_BYTES;
+use wire::protocol::{ErrorCode, Uuid};
+
 use super::{
     Change, CurrentAssignment, LEAVE_EPOCH, Member, MemberMetadata, Membership, Partitions, Protocol,
     STATIC_LEAVE_EPOCH, fail, reconcile,
 };
 use crate::coordinator::group::records::member_keys_bytes;
 use crate::coordinator::group::{GroupContext, GroupError};
-use crate::limits::INCREMENTAL_STEP_BYTES;
-use crate::protocol::{ErrorCode, Uuid};
 
 /// The relation of a request's sender to the group.
 pub(in crate::coordinator::group) enum Sender {

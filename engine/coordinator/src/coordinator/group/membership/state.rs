@@ -2,6 +2,10 @@
 
 use std::sync::Arc;
 
+use engine_runtime::memory::heap::{
+    block_bytes, map_bytes, named_bytes, optional_bytes, release_if_empty, shared_bytes, tree_bytes,
+};
+
 use super::{Change, ChangeOf, CurrentAssignment, Member, MemberMetadata, Membership, Partitions, Protocol};
 use crate::coordinator::Step;
 use crate::coordinator::group::GroupContext;
@@ -9,9 +13,6 @@ use crate::coordinator::group::records::member_keys_bytes;
 use crate::coordinator::group::snapshot::ids_after;
 use crate::coordinator::group::subscriptions::{SUBSCRIPTION_BYTES, TopicNames};
 use crate::coordinator::snapshots::SnapshotChunk;
-use crate::memory::heap::{
-    block_bytes, map_bytes, named_bytes, optional_bytes, release_if_empty, shared_bytes, tree_bytes,
-};
 
 /// Estimated size of the fixed-length part of a member record, in bytes.
 const MEMBER_BYTES: usize = 100;

@@ -1,14 +1,15 @@
 //! Tests of the group coordinator under a tight memory budget.
 
+use wire::protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol};
+use wire::protocol::messages::leave_group::{LeaveGroupRequest, MemberIdentity};
+use wire::protocol::messages::streams_group_heartbeat::{
+    StreamsGroupHeartbeatRequest, Subtopology, TaskOffset, Topology,
+};
+
 use super::*;
 use crate::coordinator::Reply;
 use crate::coordinator::group::tests::{Harness, commit_request};
 use crate::coordinator::group::{Client, GroupReply};
-use crate::protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol};
-use crate::protocol::messages::leave_group::{LeaveGroupRequest, MemberIdentity};
-use crate::protocol::messages::streams_group_heartbeat::{
-    StreamsGroupHeartbeatRequest, Subtopology, TaskOffset, Topology,
-};
 
 fn join(group: &str, member: &str, metadata: usize) -> GroupRequest {
     let protocol = JoinGroupRequestProtocol { name: "range".into(), metadata: vec![7; metadata].into() };

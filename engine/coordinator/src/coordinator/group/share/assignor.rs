@@ -10,8 +10,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use wire::protocol::Uuid;
+
 use crate::coordinator::group::assignor::Assignment;
-use crate::protocol::Uuid;
 
 /// The assignor name reported by ShareGroupDescribe.
 pub(crate) const NAME: &str = "simple";

@@ -6,18 +6,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use engine_runtime::memory::heap::{block_bytes, map_bytes, release_if_empty, tree_bytes};
+use wire::protocol::messages::alter_share_group_offsets::{
+    AlterShareGroupOffsetsRequestTopic, AlterShareGroupOffsetsResponsePartition, AlterShareGroupOffsetsResponseTopic,
+};
+use wire::protocol::messages::delete_share_group_offsets::DeleteShareGroupOffsetsResponseTopic;
+use wire::protocol::{ErrorCode, Uuid};
+
 use super::records::{Change, ShareChange};
 use super::{GroupContext, ShareGroup};
 use crate::coordinator::Topics;
 use crate::coordinator::group::assignor::Assignment;
 use crate::coordinator::group::membership::MEMBER_RECORD_OVERHEAD_BYTES;
 use crate::coordinator::group::subscriptions::SubscribedTopics;
-use crate::memory::heap::{block_bytes, map_bytes, release_if_empty, tree_bytes};
-use crate::protocol::messages::alter_share_group_offsets::{
-    AlterShareGroupOffsetsRequestTopic, AlterShareGroupOffsetsResponsePartition, AlterShareGroupOffsetsResponseTopic,
-};
-use crate::protocol::messages::delete_share_group_offsets::DeleteShareGroupOffsetsResponseTopic;
-use crate::protocol::{ErrorCode, Uuid};
 
 /// How long a share group waits for the share coordinator to create a partition's delivery state before it asks again,
 /// in milliseconds. As in Kafka, this is twice `offsets.commit.timeout.ms`.

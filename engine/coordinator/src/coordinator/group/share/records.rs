@@ -3,6 +3,24 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use wire::protocol::data::share_group_current_member_assignment_value::{
+    ShareGroupCurrentMemberAssignmentValue, TopicPartitions as AssignedPartitions,
+};
+use wire::protocol::data::share_group_member_metadata_value::ShareGroupMemberMetadataValue;
+use wire::protocol::data::share_group_state_partition_metadata_value::{
+    ShareGroupStatePartitionMetadataValue, TopicInfo, TopicPartitionsInfo,
+};
+use wire::protocol::data::share_group_target_assignment_member_value::{
+    ShareGroupTargetAssignmentMemberValue, TopicPartition,
+};
+use wire::protocol::data::{
+    ShareGroupCurrentMemberAssignmentKey, ShareGroupMemberMetadataKey, ShareGroupMetadataKey, ShareGroupMetadataValue,
+    ShareGroupStatePartitionMetadataKey, ShareGroupTargetAssignmentMemberKey, ShareGroupTargetAssignmentMetadataKey,
+    ShareGroupTargetAssignmentMetadataValue,
+};
+use wire::protocol::value::{decode_key, decode_value, encode_key};
+use wire::protocol::{DecodeError, RecordData, Uuid};
+
 use super::offsets::{StatePartitions, TopicPartitions};
 use super::{CurrentAssignment, MemberMetadata};
 use crate::coordinator::Record;
@@ -10,23 +28,6 @@ use crate::coordinator::group::Client;
 use crate::coordinator::group::records::{
     self, STRINGS_FIT, assignment, impl_change_codec, impl_partition_targets, list_partitions, value,
 };
-use crate::protocol::data::share_group_current_member_assignment_value::{
-    ShareGroupCurrentMemberAssignmentValue, TopicPartitions as AssignedPartitions,
-};
-use crate::protocol::data::share_group_member_metadata_value::ShareGroupMemberMetadataValue;
-use crate::protocol::data::share_group_state_partition_metadata_value::{
-    ShareGroupStatePartitionMetadataValue, TopicInfo, TopicPartitionsInfo,
-};
-use crate::protocol::data::share_group_target_assignment_member_value::{
-    ShareGroupTargetAssignmentMemberValue, TopicPartition,
-};
-use crate::protocol::data::{
-    ShareGroupCurrentMemberAssignmentKey, ShareGroupMemberMetadataKey, ShareGroupMetadataKey, ShareGroupMetadataValue,
-    ShareGroupStatePartitionMetadataKey, ShareGroupTargetAssignmentMemberKey, ShareGroupTargetAssignmentMetadataKey,
-    ShareGroupTargetAssignmentMetadataValue,
-};
-use crate::protocol::value::{decode_key, decode_value, encode_key};
-use crate::protocol::{DecodeError, RecordData, Uuid};
 
 /// A state change of a share group, stored as one record.
 pub(crate) type Change = records::Change<Uuid, (), ShareChange>;

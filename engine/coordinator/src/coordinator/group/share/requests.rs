@@ -2,6 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use wire::protocol::messages::alter_share_group_offsets::{
+    AlterShareGroupOffsetsRequestTopic, AlterShareGroupOffsetsResponseTopic,
+};
+use wire::protocol::messages::delete_share_group_offsets::DeleteShareGroupOffsetsResponseTopic;
+use wire::protocol::messages::share_group_describe::DescribedGroup;
+use wire::protocol::messages::share_group_heartbeat::{ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
+use wire::protocol::{ErrorCode, Uuid};
+
 use crate::coordinator::group::admin::not_found_message;
 use crate::coordinator::group::assignor::Assignment;
 use crate::coordinator::group::membership::{MEMBER_RECORD_OVERHEAD_BYTES, check_record_size};
@@ -10,13 +18,6 @@ use crate::coordinator::group::share::offsets::StateDeletion;
 use crate::coordinator::group::share::{self, Share, ShareGroup};
 use crate::coordinator::group::{Client, Group, GroupContext, GroupCoordinator, GroupError, GroupReply};
 use crate::coordinator::{Context, Step, Ticket};
-use crate::protocol::messages::alter_share_group_offsets::{
-    AlterShareGroupOffsetsRequestTopic, AlterShareGroupOffsetsResponseTopic,
-};
-use crate::protocol::messages::delete_share_group_offsets::DeleteShareGroupOffsetsResponseTopic;
-use crate::protocol::messages::share_group_describe::DescribedGroup;
-use crate::protocol::messages::share_group_heartbeat::{ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
-use crate::protocol::{ErrorCode, Uuid};
 
 /// A share group request to the group coordinator.
 #[derive(Debug)]

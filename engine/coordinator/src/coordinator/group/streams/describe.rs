@@ -1,12 +1,13 @@
 //! Handles StreamsGroupDescribe.
 
+use wire::protocol::ErrorCode;
+use wire::protocol::data::streams_group_topology_value::TopicInfo;
+use wire::protocol::messages::streams_group_describe::{self as message, DescribedGroup, KeyValue, TaskIds};
+
 use super::topology::Topology;
 use super::{Member, ROLES, StreamsGroup, TaskOffset, Tasks, assignor, list_tasks};
 use crate::coordinator::group::admin::not_found_message;
 use crate::coordinator::group::{Group, GroupCoordinator};
-use crate::protocol::ErrorCode;
-use crate::protocol::data::streams_group_topology_value::TopicInfo;
-use crate::protocol::messages::streams_group_describe::{self as message, DescribedGroup, KeyValue, TaskIds};
 
 impl GroupCoordinator {
     pub(in crate::coordinator::group) fn describe_streams(&self, id: &str) -> DescribedGroup<'static> {

@@ -1,10 +1,11 @@
 //! An upper limit on the memory that one heartbeat can add to a streams group.
 
+use wire::protocol::messages::streams_group_heartbeat::{StreamsGroupHeartbeatRequest, Subtopology};
+
 use super::topology::inputs_of;
 use super::{MAX_STANDBY_REPLICAS, StreamsGroup};
 use crate::coordinator::Topics;
 use crate::coordinator::group::memory::PARTITION_GROWTH_BYTES;
-use crate::protocol::messages::streams_group_heartbeat::{StreamsGroupHeartbeatRequest, Subtopology};
 
 /// The most memory of one string, list or task offset of a request, in bytes, besides the copies of its contents.
 const ELEMENT_GROWTH_BYTES: usize = 1_024;

@@ -3,6 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use engine_runtime::limits::MAX_ID_BYTES;
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::streams_group_heartbeat::{
+    self as message, EndpointToPartitions, ResponseEndpoint, ResponseTaskIds, StreamsGroupHeartbeatRequest,
+    StreamsGroupHeartbeatResponse, TopicPartition,
+};
+
 use super::assignor::{self, Thread, Work};
 use super::plan::{self, InternalTopic, Status};
 use super::records::{Change, StreamsChange};
@@ -18,12 +25,6 @@ use crate::coordinator::group::membership::{
 use crate::coordinator::group::records::assignment;
 use crate::coordinator::group::{Client, Group, GroupContext, GroupCoordinator, GroupError};
 use crate::coordinator::{Context, Step, Topics};
-use crate::limits::MAX_ID_BYTES;
-use crate::protocol::ErrorCode;
-use crate::protocol::messages::streams_group_heartbeat::{
-    self as message, EndpointToPartitions, ResponseEndpoint, ResponseTaskIds, StreamsGroupHeartbeatRequest,
-    StreamsGroupHeartbeatResponse, TopicPartition,
-};
 
 /// The first version of StreamsGroupHeartbeat whose clients know [`Status::MissingClientTags`].
 const CLIENT_TAG_STATUS_VERSION: i16 = 1;

@@ -7,11 +7,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 
+use engine_runtime::memory::heap::block_bytes;
+use wire::protocol::data::streams_group_topology_value::{CopartitionGroup, Subtopology};
+
 use super::topology::{Topology, inputs_of, internal_topics_of, invalid};
 use crate::coordinator::Topics;
 use crate::coordinator::group::GroupError;
-use crate::memory::heap::block_bytes;
-use crate::protocol::data::streams_group_topology_value::{CopartitionGroup, Subtopology};
 
 /// The most bytes that all tasks may take in records, if each is listed alone. That allows about 30,000 tasks.
 const MAX_TASK_BYTES: usize = 512 << 10;

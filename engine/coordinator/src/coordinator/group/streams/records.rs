@@ -2,6 +2,21 @@
 
 use std::sync::Arc;
 
+use wire::protocol::data::streams_group_current_member_assignment_value::{
+    StreamsGroupCurrentMemberAssignmentValue, TaskIds,
+};
+use wire::protocol::data::streams_group_member_metadata_value::{Endpoint, KeyValue, StreamsGroupMemberMetadataValue};
+use wire::protocol::data::streams_group_target_assignment_member_value::{
+    StreamsGroupTargetAssignmentMemberValue, TaskIds as TargetTaskIds,
+};
+use wire::protocol::data::{
+    StreamsGroupCurrentMemberAssignmentKey, StreamsGroupMemberMetadataKey, StreamsGroupMetadataKey,
+    StreamsGroupMetadataValue, StreamsGroupTargetAssignmentMemberKey, StreamsGroupTargetAssignmentMetadataKey,
+    StreamsGroupTargetAssignmentMetadataValue, StreamsGroupTopologyKey, StreamsGroupTopologyValue,
+};
+use wire::protocol::value::{decode_key, decode_value, encode_key};
+use wire::protocol::{DecodeError, IntoStatic, RecordData};
+
 use super::topology::Topology;
 use super::{
     CurrentAssignment, MemberMetadata, ROLES, Role, StreamsDetails, TaskSet, Tasks, collect_tasks, list_tasks,
@@ -10,20 +25,6 @@ use crate::coordinator::Record;
 use crate::coordinator::group::Client;
 use crate::coordinator::group::membership::MemberState;
 use crate::coordinator::group::records::{self, STRINGS_FIT, assignment, impl_change_codec, value};
-use crate::protocol::data::streams_group_current_member_assignment_value::{
-    StreamsGroupCurrentMemberAssignmentValue, TaskIds,
-};
-use crate::protocol::data::streams_group_member_metadata_value::{Endpoint, KeyValue, StreamsGroupMemberMetadataValue};
-use crate::protocol::data::streams_group_target_assignment_member_value::{
-    StreamsGroupTargetAssignmentMemberValue, TaskIds as TargetTaskIds,
-};
-use crate::protocol::data::{
-    StreamsGroupCurrentMemberAssignmentKey, StreamsGroupMemberMetadataKey, StreamsGroupMetadataKey,
-    StreamsGroupMetadataValue, StreamsGroupTargetAssignmentMemberKey, StreamsGroupTargetAssignmentMetadataKey,
-    StreamsGroupTargetAssignmentMetadataValue, StreamsGroupTopologyKey, StreamsGroupTopologyValue,
-};
-use crate::protocol::value::{decode_key, decode_value, encode_key};
-use crate::protocol::{DecodeError, IntoStatic, RecordData};
 
 /// A state change of a streams group, stored as one record.
 pub(crate) type Change = records::Change<TaskSet, StreamsDetails, StreamsChange>;

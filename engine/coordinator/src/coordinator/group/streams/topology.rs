@@ -4,14 +4,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::coordinator::group::GroupError;
-use crate::coordinator::group::membership::fail;
-use crate::memory::heap::{block_bytes, named_bytes, shared_bytes};
-use crate::protocol::data::streams_group_topology_value::{
+use engine_runtime::memory::heap::{block_bytes, named_bytes, shared_bytes};
+use wire::protocol::data::streams_group_topology_value::{
     CopartitionGroup, StreamsGroupTopologyValue, Subtopology, TopicConfig, TopicInfo,
 };
-use crate::protocol::messages::streams_group_heartbeat as request;
-use crate::protocol::{ErrorCode, Str};
+use wire::protocol::messages::streams_group_heartbeat as request;
+use wire::protocol::{ErrorCode, Str};
+
+use crate::coordinator::group::GroupError;
+use crate::coordinator::group::membership::fail;
 
 /// The memory of one list or string of a topology besides its contents, including its copies in a description and in a
 /// request to create a topic, in bytes.

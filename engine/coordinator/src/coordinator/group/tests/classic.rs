@@ -1,12 +1,13 @@
 //! Tests of the classic group protocol.
 
-use super::*;
-use crate::protocol::data::GroupMetadataKey;
-use crate::protocol::data::group_metadata_value::{GroupMetadataValue, MemberMetadata};
-use crate::protocol::messages::txn_offset_commit::{
+use wire::protocol::data::GroupMetadataKey;
+use wire::protocol::data::group_metadata_value::{GroupMetadataValue, MemberMetadata};
+use wire::protocol::messages::txn_offset_commit::{
     TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
 };
-use crate::protocol::value::{encode_key, encode_value};
+use wire::protocol::value::{encode_key, encode_value};
+
+use super::*;
 
 /// A serialized version 0 consumer subscription to topic "t".
 const SUBSCRIPTION: &[u8] = &[0, 0, 0, 0, 0, 1, 0, 1, b't', 0xff, 0xff, 0xff, 0xff];

@@ -1,13 +1,14 @@
 //! Tests of the consumer protocol (KIP-848) and of migration between the group protocols.
 
+use wire::protocol::messages::consumer_group_heartbeat::RequestTopicPartitions;
+use wire::protocol::messages::txn_offset_commit::{
+    TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
+};
+
 use super::*;
 use crate::coordinator::group::assignor::Assignment;
 use crate::coordinator::group::consumer::records::Change;
 use crate::coordinator::group::consumer::{ClassicMetadata, ConsumerDetails, MemberMetadata};
-use crate::protocol::messages::consumer_group_heartbeat::RequestTopicPartitions;
-use crate::protocol::messages::txn_offset_commit::{
-    TxnOffsetCommitRequest, TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic,
-};
 
 const T: Uuid = Uuid([1; 16]);
 

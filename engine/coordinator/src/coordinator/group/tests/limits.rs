@@ -1,11 +1,12 @@
 //! Requests that combine long strings with long lists, or stored state with repeated elements.
 
+use wire::protocol::data::consumer_protocol_assignment::TopicPartition;
+use wire::protocol::data::{ConsumerProtocolAssignment, ConsumerProtocolSubscription};
+use wire::protocol::messages::share_group_heartbeat::ShareGroupHeartbeatRequest;
+use wire::protocol::messages::txn_offset_commit::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic};
+use wire::protocol::value::encode_value;
+
 use super::*;
-use crate::protocol::data::consumer_protocol_assignment::TopicPartition;
-use crate::protocol::data::{ConsumerProtocolAssignment, ConsumerProtocolSubscription};
-use crate::protocol::messages::share_group_heartbeat::ShareGroupHeartbeatRequest;
-use crate::protocol::messages::txn_offset_commit::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic};
-use crate::protocol::value::encode_value;
 
 /// The partitions of the topic `wide`. Their offset records take 6 MB with [`long_id`].
 const PARTITIONS: i32 = 3_000;

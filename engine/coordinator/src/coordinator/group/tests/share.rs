@@ -1,13 +1,14 @@
 //! Tests of share groups: epochs, partition initialization, offsets and log replay.
 
+use wire::protocol::messages::alter_share_group_offsets::{
+    AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
+};
+use wire::protocol::messages::share_group_heartbeat::{ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
+
 use super::*;
 use crate::coordinator::group::assignor::Assignment;
 use crate::coordinator::group::config::MembershipConfig;
 use crate::coordinator::group::share::offsets::Initialization;
-use crate::protocol::messages::alter_share_group_offsets::{
-    AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
-};
-use crate::protocol::messages::share_group_heartbeat::{ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
 
 const T: Uuid = Uuid([1; 16]);
 const U: Uuid = Uuid([2; 16]);

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use wire::protocol::messages::txn_offset_commit::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic};
 
 use super::*;
 use crate::coordinator::offsets::FetchedOffset;
-use crate::protocol::messages::txn_offset_commit::{TxnOffsetCommitRequestPartition, TxnOffsetCommitRequestTopic};
 
 const GROUPS: u64 = 6;
 const PARTITIONS: i32 = 4;

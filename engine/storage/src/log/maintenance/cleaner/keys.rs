@@ -6,10 +6,9 @@
 
 use std::hash::Hasher;
 
+use engine_runtime::io::Io;
+use engine_runtime::memory::Reservation;
 use siphasher::sip128::{Hasher128, SipHasher13};
-
-use crate::io::Io;
-use crate::memory::Reservation;
 
 /// Minimum initial capacity, in entries, of the hash table that maps record keys to offsets for compaction.
 const MIN_SLOTS: usize = 1024;
@@ -150,10 +149,11 @@ impl OffsetMap {
 
 #[cfg(test)]
 mod tests {
+    use engine_runtime::io::sim::{Faults, World};
+    use engine_runtime::limits::MIN_MEMORY_PER_CORE;
+    use engine_runtime::memory::{Class, MemoryBudget};
+
     use super::*;
-    use crate::io::sim::{Faults, World};
-    use crate::limits::MIN_MEMORY_PER_CORE;
-    use crate::memory::{Class, MemoryBudget};
 
     #[test]
     fn maps_keys_to_latest_offsets_until_full() {

@@ -12,7 +12,7 @@
 use std::io;
 use std::time::Duration;
 
-use crate::io::{Instant, Io, SharedRateLimiter};
+use engine_runtime::io::{Instant, Io, SharedRateLimiter};
 
 /// How many times longer log compaction pauses than it works while producers are writing. For example, 1 ms of work is
 /// followed by a 7 ms pause.

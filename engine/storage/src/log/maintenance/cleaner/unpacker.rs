@@ -3,9 +3,9 @@
 //! The decompressed size of a batch is not known in advance. A batch is therefore first unpacked up to the size that
 //! needs no permit, and again with a permit if it is larger.
 
-use crate::limits::MIN_CLEANED_BATCH_BYTES;
-use crate::memory::{MemoryBudget, Permit};
-use crate::record::{BatchFilter, BatchView, Codec, CompressionError, Record, Retained, Unreadable};
+use engine_runtime::limits::MIN_CLEANED_BATCH_BYTES;
+use engine_runtime::memory::{MemoryBudget, Permit};
+use wire::record::{BatchFilter, BatchView, Codec, CompressionError, Record, Retained, Unreadable};
 
 /// The records of a batch are held this many times: unpacked, filtered, and as the new batch.
 const COPIES: usize = 3;

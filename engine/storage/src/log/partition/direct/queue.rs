@@ -5,11 +5,11 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use engine_runtime::io::buffer::BLOCK;
+use engine_runtime::io::buffer::arena::{Arena, BlockId, BlockPin, Region};
+use engine_runtime::io::local::Notify;
+use engine_runtime::limits::{DIRECT_QUEUE_BYTES, EXTENT_BYTES};
 
-use crate::io::buffer::BLOCK;
-use crate::io::buffer::arena::{Arena, BlockId, BlockPin, Region};
-use crate::io::local::Notify;
-use crate::limits::{DIRECT_QUEUE_BYTES, EXTENT_BYTES};
 use crate::log::journal::commit_group::Entry;
 use crate::log::segment::chunk::{Chunk, batches_in};
 

@@ -9,8 +9,10 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
-use crate::io::Io;
-use crate::limits::is_plausible_count;
+use engine_runtime::io::Io;
+use engine_runtime::limits::is_plausible_count;
+use wire::record::batch::batches;
+
 use crate::log::journal::commit_group::Entry;
 use crate::log::partition::SharedLog;
 use crate::log::partition::directory::{self, DirOwnership};
@@ -19,7 +21,6 @@ use crate::log::segment::chunk::batches_in;
 use crate::log::segment::extension::{SegmentExtension, tolerate};
 use crate::log::segment::extent::{Extent, ExtentReader};
 use crate::log::segment::{Segment, producer_snapshot};
-use crate::record::batch::batches;
 
 /// Returns the number of leading `steps` that [`replay_in_place`] may apply.
 pub(crate) fn steps_in_place(steps: &[ReplayStep]) -> usize {

@@ -2,9 +2,10 @@
 
 use std::ops::Range;
 
+use engine_runtime::io::Instant;
+use engine_runtime::io::buffer::arena::{Arena, BlockId};
+
 use super::queue::BypassQueue;
-use crate::io::Instant;
-use crate::io::buffer::arena::{Arena, BlockId};
 
 /// How much a checkpoint knows of the changes to a log's segments that extents do not describe: drains and truncations.
 #[derive(Default, Clone, Copy, PartialEq, Eq)]

@@ -6,22 +6,23 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_runtime::io::Class;
+use engine_runtime::io::buffer::arena::Arena;
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_runtime::limits::MIN_MEMORY_PER_CORE;
+use engine_runtime::memory::MemoryBudget;
+use wire::protocol::Uuid;
+use wire::record::BatchBuilder;
+use wire::record::batch::{BatchView, batches};
+
 use super::queue::BypassQueue;
 use super::*;
-use crate::io::Class;
-use crate::io::buffer::arena::Arena;
-use crate::io::local::Notify;
-use crate::io::sim::{CrashKind, Faults, NodeId, World};
-use crate::limits::MIN_MEMORY_PER_CORE;
 use crate::log::journal::{DiskFailure, JournalConfig, JournalStart};
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::log::recovery::{self, ReplayStep};
 use crate::log::segment::chunk::{Chunk, batches_in};
 use crate::log::{Log, PartitionId};
-use crate::memory::MemoryBudget;
-use crate::protocol::Uuid;
-use crate::record::BatchBuilder;
-use crate::record::batch::{BatchView, batches};
 
 const ID: PartitionId = PartitionId { topic_id: Uuid([7; 16]), partition: 0 };
 const DIR: &str = "/t-0";
@@ -152,8 +153,8 @@ fn recovered(world: &World, node: NodeId) -> (BTreeMap<i64, Vec<u8>>, usize) {
 /// Returns the batch's bytes as the producer sent them, without the assigned offset and leader epoch.
 fn bytes_of(batch: &BatchView<'_>) -> Vec<u8> {
     let mut bytes = batch.bytes().to_vec();
-    crate::record::batch::set_base_offset(&mut bytes, 0);
-    crate::record::batch::set_leader_epoch(&mut bytes, -1);
+    wire::record::batch::set_base_offset(&mut bytes, 0);
+    wire::record::batch::set_leader_epoch(&mut bytes, -1);
     bytes
 }
 
@@ -291,7 +292,7 @@ fn chunk_split_at_segment_end_keeps_only_its_remainder() {
     for number in 0..3 {
         direct.reserve(&Arena::new(u64::MAX), 0, batch(number).len(), 0);
         let copy = direct.push(number..number + 1, &batch(number), 0);
-        crate::record::batch::set_base_offset(copy, number);
+        wire::record::batch::set_base_offset(copy, number);
     }
     direct.select(&[], 1);
     assert_eq!(direct.writing().count(), 1, "small batches share an entry");

@@ -1,7 +1,8 @@
 //! Tests for partition directories that are occupied, cannot be created, or hold foreign files.
 
+use engine_runtime::io::sim::{Faults, World};
+
 use super::*;
-use crate::io::sim::{Faults, World};
 
 const ID: PartitionId = PartitionId { topic_id: Uuid([7; 16]), partition: 3 };
 const OTHER: PartitionId = PartitionId { topic_id: Uuid([8; 16]), partition: 3 };

@@ -7,21 +7,21 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_runtime::io::OpenMode;
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_runtime::limits::{MIN_MEMORY_PER_CORE, segment_descriptors};
+use engine_runtime::memory::MemoryBudget;
+use wire::protocol::Uuid;
+use wire::record::BatchBuilder;
 
 use super::*;
-use crate::io::OpenMode;
-use crate::io::local::Notify;
-use crate::io::sim::{CrashKind, Faults, NodeId, World};
-use crate::limits::{MIN_MEMORY_PER_CORE, segment_descriptors};
 use crate::log::PartitionId;
 use crate::log::journal::commit_group::{Entry, EntryKind};
 use crate::log::partition::directory::PARTITION_METADATA;
 use crate::log::partition::reader::{self, OpenSegments, ReadOutcome};
 use crate::log::partition::undrained::UndrainedTotal;
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
-use crate::memory::MemoryBudget;
-use crate::protocol::Uuid;
-use crate::record::BatchBuilder;
 
 const ID: PartitionId = PartitionId { topic_id: Uuid([7; 16]), partition: 0 };
 const DIR: &str = "/t-0";
@@ -48,7 +48,7 @@ impl Fixture {
             let mut batch = BatchBuilder::new();
             batch.append(1, None, Some(&[self.next_offset as u8; 40_000]), &[]);
             let mut bytes = batch.finish();
-            crate::record::batch::set_base_offset(&mut bytes, self.next_offset);
+            wire::record::batch::set_base_offset(&mut bytes, self.next_offset);
             let entry = Entry {
                 kind: EntryKind::Append,
                 id: ID,

@@ -1,13 +1,13 @@
 //! The changes that startup makes to a restored log: replayed batches, the new owner epoch, and lost records.
 
 use bytes::Bytes;
+use wire::record::batch::batches;
 
 use super::Log;
 use crate::log::journal::Journal;
 use crate::log::journal::commit_group::{Entry, EntryKind};
 use crate::log::producers::aborted::AbortedTransaction;
 use crate::log::recovery::append_times::TimeSpan;
-use crate::record::batch::batches;
 
 impl Log {
     /// Appends batches that startup recovery found in the old write-ahead journal, and that the log's segments did not

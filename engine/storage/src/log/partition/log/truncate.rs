@@ -2,6 +2,8 @@
 
 use std::io;
 
+use wire::record::batch::batches;
+
 use super::Log;
 use crate::log::journal::Journal;
 use crate::log::journal::commit_group::EntryKind;
@@ -11,7 +13,6 @@ use crate::log::recovery::append_times::AppendTimes;
 use crate::log::recovery::leader_epochs::LeaderEpochs;
 use crate::log::segment::chunk::Chunk;
 use crate::log::segment::{Segment, SegmentName};
-use crate::record::batch::batches;
 
 /// The segment and producer state that remains when a log's segments are truncated to an offset.
 pub(in crate::log) struct RetainedPrefix {

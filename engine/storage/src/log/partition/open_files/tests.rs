@@ -4,19 +4,19 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_runtime::io::{Class, OpenMode};
+use engine_runtime::limits::{MIN_MEMORY_PER_CORE, segment_descriptors};
+use engine_runtime::memory::MemoryBudget;
+use wire::protocol::Uuid;
+use wire::record::BatchBuilder;
+use wire::record::batch::set_base_offset;
 
 use super::*;
-use crate::io::sim::{CrashKind, Faults, NodeId, World};
-use crate::io::{Class, OpenMode};
-use crate::limits::{MIN_MEMORY_PER_CORE, segment_descriptors};
 use crate::log::PartitionId;
 use crate::log::journal::commit_group::{Entry, EntryKind};
 use crate::log::partition::reader::{self, OpenSegments, ReadOutcome};
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
-use crate::memory::MemoryBudget;
-use crate::protocol::Uuid;
-use crate::record::BatchBuilder;
-use crate::record::batch::set_base_offset;
 
 const LOGS: i32 = 12;
 const SLOTS: usize = 3;

@@ -1,19 +1,19 @@
-//! Permits of the node's [allowance](crate::memory::Allowance) for reading and decompressing stored batches.
+//! Permits of the node's [allowance](engine_runtime::memory::Allowance) for reading and decompressing stored batches.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
+use engine_runtime::io::buffer::{BLOCK, round_up};
+use engine_runtime::io::{BYTES_PER_COST, File, Io, YieldBudget};
+use engine_runtime::limits::DISK_READ_BYTES;
+use engine_runtime::memory::{MemoryBudget, Permit, Ticket};
 use futures_lite::future::or;
+use wire::record::{BatchView, Scratch};
 
-use crate::io::buffer::{BLOCK, round_up};
-use crate::io::{BYTES_PER_COST, File, Io, YieldBudget};
-use crate::limits::DISK_READ_BYTES;
 use crate::log::PartitionId;
 use crate::log::segment::offset_index::ChecksumRange;
-use crate::memory::{MemoryBudget, Permit, Ticket};
-use crate::record::{BatchView, Scratch};
 
 /// How long a read with [`WaitPolicy::Brief`] waits.
 const BRIEF_WAIT: Duration = Duration::from_millis(250);

@@ -14,7 +14,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use crate::io::Instant;
+use engine_runtime::io::Instant;
 
 /// The speed below which a reader is not paced, as a multiple of the growth of its log.
 const MIN_SPEED: i64 = 2;

@@ -12,12 +12,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
+use engine_runtime::io::{Class, Instant, Io};
+use wire::record::batch::batches;
+
 use super::pacing::Progress;
 use super::{CacheUse, OpenSegments, ReadBounds, ReadOutcome};
-use crate::io::{Class, Instant, Io};
 use crate::log::PartitionId;
 use crate::log::partition::SharedLog;
-use crate::record::batch::batches;
 
 /// An unused position or piece is dropped after one to two of these intervals.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(2);

@@ -13,13 +13,13 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use engine_runtime::io::local::Notify;
+use engine_runtime::limits::DISK_READ_BYTES;
+use engine_runtime::memory::{Class, MemoryBudget, Reservation};
 
-use crate::io::local::Notify;
-use crate::limits::DISK_READ_BYTES;
 use crate::log::PartitionId;
 use crate::log::segment::SegmentName;
 use crate::log::segment::offset_index::ChecksumRange;
-use crate::memory::{Class, MemoryBudget, Reservation};
 
 /// Bytes of bookkeeping for a piece, and for each of its ranges.
 const PIECE_BYTES: usize = 512;

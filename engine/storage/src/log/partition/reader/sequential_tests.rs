@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
+use engine_runtime::io::sim::{Faults, NodeId, World};
+use engine_runtime::limits::segment_descriptors;
 use futures_lite::future::{block_on, poll_once};
+use wire::protocol::Uuid;
+use wire::record::BatchBuilder;
 
 use super::*;
-use crate::io::sim::{Faults, NodeId, World};
-use crate::limits::segment_descriptors;
 use crate::log::journal::commit_group::{Entry, EntryKind};
 use crate::log::partition::drain::{Pacing, close_unless_locked, drain};
 use crate::log::partition::open_files::OpenFileSlots;
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
-use crate::protocol::Uuid;
-use crate::record::BatchBuilder;
 
 const ID: PartitionId = PartitionId { topic_id: Uuid([7; 16]), partition: 0 };
 const BATCHES: u8 = 10;
@@ -47,7 +47,7 @@ impl Fixture {
             let mut batch = BatchBuilder::new();
             batch.append(1, None, Some(&vec![first_value + number; VALUE_BYTES]), &[]);
             let (mut bytes, base_offset) = (batch.finish(), number.into());
-            crate::record::batch::set_base_offset(&mut bytes, base_offset);
+            wire::record::batch::set_base_offset(&mut bytes, base_offset);
             let entry = Entry {
                 kind: EntryKind::Append,
                 id,

@@ -1,12 +1,13 @@
+use engine_runtime::io::sim::{Faults, World};
+use engine_runtime::limits::MIN_MEMORY_PER_CORE;
+use wire::protocol::ErrorCode;
+use wire::record::BatchBuilder;
+use wire::record::batch::BatchView;
+use wire::record::control::{EndTransactionMarker, end_transaction_marker};
+
 use super::*;
-use crate::io::sim::{Faults, World};
-use crate::limits::MIN_MEMORY_PER_CORE;
 use crate::log::producers::changes::ProducerChanges;
 use crate::log::producers::state::{IncomingBatch, ProducerStates, SequenceCheck};
-use crate::protocol::ErrorCode;
-use crate::record::BatchBuilder;
-use crate::record::batch::BatchView;
-use crate::record::control::{EndTransactionMarker, end_transaction_marker};
 
 const HOUR: Duration = Duration::from_secs(3600);
 

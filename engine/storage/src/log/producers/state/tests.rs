@@ -1,6 +1,7 @@
+use wire::record::BatchBuilder;
+use wire::record::control::end_transaction_marker;
+
 use super::*;
-use crate::record::BatchBuilder;
-use crate::record::control::end_transaction_marker;
 
 const ID: i64 = 7;
 

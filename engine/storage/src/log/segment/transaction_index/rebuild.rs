@@ -13,14 +13,15 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
+use engine_runtime::io::buffer::{BLOCK, round_up};
+use engine_runtime::io::{File, Io, OpenMode};
+use wire::record::batch::batches;
+
 use super::{IndexWrite, checksum, is_loss};
-use crate::io::buffer::{BLOCK, round_up};
-use crate::io::{File, Io, OpenMode};
 use crate::log::producers::aborted::AbortedTransaction;
 use crate::log::producers::state::ProducerStates;
 use crate::log::segment::offset_index::ChecksumRange;
 use crate::log::segment::{self, Segment};
-use crate::record::batch::batches;
 
 /// Rebuilds the transaction index of the last of `segments`, which must be all of the log's segments up to that one.
 ///

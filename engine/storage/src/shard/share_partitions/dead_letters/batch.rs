@@ -3,12 +3,12 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use engine_coordinator::sharing::partition::{DeadLetterCause, DeadLetters, Span};
+use engine_runtime::memory::{Class, Permit, Reservation};
+use wire::record::validate::DEFAULT_MAX_DECOMPRESSED_BYTES;
+use wire::record::{BatchBuilder, BatchView, Scratch};
 
-use crate::memory::{Class, Permit, Reservation};
-use crate::record::validate::DEFAULT_MAX_DECOMPRESSED_BYTES;
-use crate::record::{BatchBuilder, BatchView, Scratch};
 use crate::shard::context::ShardContext;
-use crate::sharing::partition::{DeadLetterCause, DeadLetters, Span};
 
 /// A batch ends at this part of the memory for groups, within the limits that follow. Only its first letter may be
 /// larger.

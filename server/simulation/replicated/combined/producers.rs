@@ -1,0 +1,321 @@
+//! Idempotent and transactional producers. They write to every partition that their metadata lists.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::rc::Rc;
+
+use bytes::Bytes;
+use engine_storage::shard::message::PartitionId;
+use wire::protocol::messages::add_partitions_to_txn::{
+    AddPartitionsToTxnRequest, AddPartitionsToTxnResponse, AddPartitionsToTxnTopic,
+};
+use wire::protocol::messages::end_txn::{EndTxnRequest, EndTxnResponse};
+use wire::protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
+use wire::protocol::messages::produce::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData};
+use wire::protocol::{ErrorCode, Records};
+use wire::record::{BatchBuilder, Codec};
+
+use super::history::{RecordId, SentRecord, TransactionId};
+use super::operator;
+use super::topics::{EVENTS, SCRATCH, TABLE};
+use super::workload::{LATEST, Phase, Target, Workload, require, retry};
+use crate::clients::error;
+use crate::connection::ConnectionLost;
+use crate::replicated::{Router, ms};
+
+/// The value size of the records that fill a disk.
+pub(super) const BULK_VALUE_BYTES: usize = 40_000;
+/// The number of such records that the bulk producer writes to one cluster.
+const BULK_RECORDS: usize = 200;
+/// The attempts per step before a transaction is left to the next producer epoch.
+const MAX_ATTEMPTS: usize = 40;
+
+/// A batch that is sent until it is acknowledged.
+pub(super) struct Batch {
+    partition: PartitionId,
+    records: Range<RecordId>,
+    bytes: Bytes,
+}
+
+/// A producer id and its sequence numbers.
+pub(super) struct Producer {
+    workload: Rc<Workload>,
+    transactional_id: Option<&'static str>,
+    /// The version of Produce. Below 12, a transaction must add its partitions itself, and keeps the producer's epoch.
+    version: i16,
+    id: i64,
+    epoch: i16,
+    sequences: BTreeMap<PartitionId, i32>,
+}
+
+impl Producer {
+    pub(super) async fn new(workload: &Rc<Workload>, router: &mut Router) -> Producer {
+        Producer::with_id(workload, router, None, 13).await
+    }
+
+    async fn with_id(
+        workload: &Rc<Workload>,
+        router: &mut Router,
+        transactional_id: Option<&'static str>,
+        version: i16,
+    ) -> Producer {
+        let init = async |router: &mut Router| {
+            let broker = match transactional_id {
+                Some(id) => router.coordinator(1, id).await?,
+                None => router.random_broker(),
+            };
+            let request = InitProducerIdRequest {
+                transactional_id: transactional_id.map(Into::into),
+                transaction_timeout_ms: 600_000,
+                producer_id: -1,
+                producer_epoch: -1,
+            };
+            let response: InitProducerIdResponse = router.request(broker, request, 4).await?.message();
+            require(response.error_code == 0).map(|()| (response.producer_id, response.producer_epoch))
+        };
+        let (id, epoch) = retry(router, init).await;
+        Producer { workload: workload.clone(), transactional_id, version, id, epoch, sequences: BTreeMap::new() }
+    }
+
+    /// Builds the partition's next batch, with `count` records whose values have `value_bytes`.
+    pub(super) fn batch(
+        &mut self,
+        router: &mut Router,
+        target: &Target,
+        count: usize,
+        value_bytes: usize,
+        transaction: Option<TransactionId>,
+    ) -> Batch {
+        let mut history = self.workload.history.borrow_mut();
+        let sent_ms = self.workload.now_ms();
+        let sequence = self.sequences.entry(target.id).or_default();
+        // A small batch is validated on the core of its connection only if it is compressed. The size of a compacted or
+        // a bulk batch must stay predictable.
+        let may_compress = target.topic != TABLE && value_bytes < BULK_VALUE_BYTES;
+        let codec = if may_compress && *sequence % 2 == 1 { Codec::Lz4 } else { Codec::None };
+        let mut builder = BatchBuilder::new()
+            .codec(codec)
+            .producer(self.id, self.epoch, *sequence)
+            .transactional(transaction.is_some());
+        *sequence += count as i32;
+        let records = history.next_record_id()..history.next_record_id() + count;
+        let value = vec![0; value_bytes];
+        let mut sent = Vec::new();
+        for id in records.clone() {
+            // Keys are retired over time, so that later values do not hide the fate of earlier ones.
+            let key = id as u64 / 40 + router.rng.below(10);
+            let is_tombstone = target.topic == TABLE && router.rng.one_in(4);
+            let header = (id as u32).to_be_bytes();
+            let value = Some(&value[..]).filter(|_| !is_tombstone);
+            builder.append(sent_ms, Some(&key.to_be_bytes()), value, &[(b"id", Some(&header))]);
+            let bytes = value.map_or(0, <[u8]>::len) as u64;
+            sent.push(SentRecord { partition: target.id, key, is_tombstone, bytes, sent_ms, transaction });
+        }
+        let bytes = Bytes::from(builder.finish());
+        let overhead = (bytes.len() as u64).saturating_sub(sent.iter().map(|it| it.bytes).sum()).div_ceil(count as u64);
+        sent.into_iter().for_each(|record| history.send(SentRecord { bytes: record.bytes + overhead, ..record }));
+        Batch { partition: target.id, records, bytes }
+    }
+
+    fn small_batch(&mut self, router: &mut Router, target: &Target, transaction: Option<TransactionId>) -> Batch {
+        let count = router.rng.between(1, 6) as usize;
+        let value_bytes = router.rng.between(1, 200) as usize;
+        self.batch(router, target, count, value_bytes, transaction)
+    }
+
+    /// Sends `batch` once, and returns the partition's error code.
+    async fn send(&self, router: &mut Router, batch: &Batch) -> Result<ErrorCode, ConnectionLost> {
+        let target = self.workload.target(router, batch.partition)?;
+        let records = Some(Records::Chunks(vec![batch.bytes.clone()]));
+        let topic = TopicProduceData {
+            name: target.topic.as_str().into(),
+            topic_id: target.id.topic_id,
+            partition_data: [PartitionProduceData { index: target.id.partition, records }].into(),
+        };
+        let transactional_id = self.transactional_id.map(Into::into);
+        let request = ProduceRequest { transactional_id, acks: -1, timeout_ms: 2_500, topic_data: [topic].into() };
+        let reply = router.request(target.view.leader, request, self.version).await?;
+        let response: ProduceResponse<'_> = reply.message();
+        let result = &response.responses[0].partition_responses[0];
+        if result.error_code == 0 {
+            let mut history = self.workload.history.borrow_mut();
+            history.acknowledge(target.id, result.base_offset, batch.records.clone());
+            history.observe_start(target.id, result.log_start_offset, self.workload.now_ms());
+        }
+        Ok(error(result.error_code))
+    }
+
+    /// Sends a batch that is not transactional once. Succeeds if the batch is acknowledged, or its topic is deleted
+    /// or read-only.
+    pub(super) async fn deliver(&self, router: &mut Router, batch: &Batch) -> Result<(), ConnectionLost> {
+        let code = self.send(router, batch).await;
+        let history = self.workload.history.borrow();
+        match code {
+            _ if !history.exists(batch.partition) => Ok(()),
+            Ok(ErrorCode::None) => Ok(()),
+            Ok(code) if !code.retriable() && self.workload.is_fenced.get() => Ok(()),
+            Ok(code) if !code.retriable() => panic!("{} rejected a batch: {code:?}", history.name(batch.partition)),
+            _ => Err(ConnectionLost),
+        }
+    }
+
+    /// Repeats a step of a transaction while that is safe.
+    async fn attempt(
+        &self,
+        router: &mut Router,
+        mut step: impl AsyncFnMut(&mut Router) -> Result<ErrorCode, ConnectionLost>,
+    ) -> Result<(), ConnectionLost> {
+        for _ in 0..MAX_ATTEMPTS {
+            match step(router).await {
+                Ok(ErrorCode::None) => return Ok(()),
+                Ok(code) if code.retriable() || code == ErrorCode::ConcurrentTransactions => {}
+                // Under a constant epoch, a delayed duplicate could land in the next transaction.
+                Err(ConnectionLost) if self.version >= 12 => {}
+                _ => break,
+            }
+            router.back_off().await;
+        }
+        Err(ConnectionLost)
+    }
+
+    async fn add_partition(&self, router: &mut Router, target: &Target) -> Result<ErrorCode, ConnectionLost> {
+        let id = self.transactional_id.expect("the producer is transactional");
+        let topic =
+            AddPartitionsToTxnTopic { name: target.topic.as_str().into(), partitions: vec![target.id.partition] };
+        let request = AddPartitionsToTxnRequest {
+            v3_and_below_transactional_id: id.into(),
+            v3_and_below_producer_id: self.id,
+            v3_and_below_producer_epoch: self.epoch,
+            v3_and_below_topics: vec![topic],
+            ..Default::default()
+        };
+        let coordinator = router.coordinator(1, id).await?;
+        let reply = router.request(coordinator, request, 3).await?;
+        let response: AddPartitionsToTxnResponse<'_> = reply.message();
+        Ok(error(response.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code))
+    }
+
+    async fn end_transaction(&mut self, router: &mut Router, committed: bool) -> Result<(), ConnectionLost> {
+        let id = self.transactional_id.expect("the producer is transactional");
+        let mut next = (self.id, self.epoch);
+        let end = async |router: &mut Router| {
+            let request = EndTxnRequest {
+                transactional_id: id.into(),
+                producer_id: self.id,
+                producer_epoch: self.epoch,
+                committed,
+            };
+            let coordinator = router.coordinator(1, id).await?;
+            let version = if self.version >= 12 { 5 } else { 4 };
+            let response: EndTxnResponse = router.request(coordinator, request, version).await?.message();
+            next = (response.producer_id, response.producer_epoch);
+            Ok(error(response.error_code))
+        };
+        self.attempt(router, end).await?;
+        if self.version >= 12 {
+            (self.id, self.epoch) = next;
+            self.sequences.clear();
+        }
+        Ok(())
+    }
+
+    /// Runs one transaction. Some stay open for so long that retention deletes their first records.
+    async fn run_transaction(&mut self, router: &mut Router) -> Result<(), ConnectionLost> {
+        let workload = self.workload.clone();
+        let mut targets = workload.targets(router);
+        // A request without a topic id could reach the next topic of that name.
+        targets.retain(|target| self.version >= 13 || target.topic != SCRATCH);
+        require(!targets.is_empty())?;
+        let is_long = self.version >= 12 && router.rng.one_in(2);
+        let first_targets: Vec<_> = targets.iter().filter(|it| is_long && it.topic == EVENTS).cloned().collect();
+        let targets: Vec<_> = (0..router.rng.between(1, 3)).map(|_| router.rng.pick(&targets).clone()).collect();
+        let transaction = workload.history.borrow_mut().begin_transaction(self.id);
+        for target in first_targets {
+            let batch = self.small_batch(router, &target, Some(transaction));
+            self.attempt(router, async |router| self.send(router, &batch).await).await?;
+        }
+        for _ in 0..if is_long { router.rng.between(3, 20) } else { router.rng.between(1, 5) } {
+            let target = router.rng.pick(&targets);
+            if self.version < 12 {
+                self.attempt(router, async |router| self.add_partition(router, target).await).await?;
+            }
+            let batch = self.small_batch(router, target, Some(transaction));
+            self.attempt(router, async |router| self.send(router, &batch).await).await?;
+            workload.pause(router, if is_long && !workload.has_reached(Phase::Stopping) { 6_000 } else { 300 }).await;
+        }
+        if router.rng.one_in(if is_long { 2 } else { 4 }) {
+            return self.end_transaction(router, false).await;
+        }
+        workload.history.borrow_mut().request_commit(transaction);
+        self.end_transaction(router, true).await?;
+        workload.history.borrow_mut().confirm_commit(transaction);
+        Ok(())
+    }
+}
+
+/// Writes small batches. A partition that rejects its batch does not hold up the others.
+pub(super) async fn produce(workload: Rc<Workload>, mut router: Router) {
+    let mut producer = Producer::new(&workload, &mut router).await;
+    let mut unacknowledged = BTreeMap::<PartitionId, Batch>::new();
+    while !workload.has_reached(Phase::Stopping) {
+        workload.pause(&mut router, if workload.has_reached(Phase::Calm) { 600 } else { 150 }).await;
+        let targets = workload.targets(&router);
+        if targets.is_empty() {
+            continue;
+        }
+        let target = router.rng.pick(&targets);
+        let batch = unacknowledged.remove(&target.id);
+        let batch = batch.unwrap_or_else(|| producer.small_batch(&mut router, target, None));
+        if producer.deliver(&mut router, &batch).await.is_err() {
+            unacknowledged.insert(target.id, batch);
+            router.back_off().await;
+        }
+    }
+    for batch in unacknowledged.values() {
+        retry(&mut router, async |router| producer.deliver(router, batch).await).await;
+    }
+}
+
+/// Writes more to one partition than fits within `--max-disk`. Deletes these records when the faults stop, because a
+/// broker cannot delete those in an active segment, and would stay full.
+pub(super) async fn produce_bulk(workload: Rc<Workload>, mut router: Router) {
+    let mut producer = Producer::new(&workload, &mut router).await;
+    let find = async |router: &mut Router| {
+        workload.targets(router).into_iter().find(|target| target.topic == EVENTS).ok_or(ConnectionLost)
+    };
+    let target = retry(&mut router, find).await;
+    let mut batches = 0..BULK_RECORDS;
+    while !workload.has_reached(Phase::Calm) {
+        let batch = batches.next().map(|_| producer.batch(&mut router, &target, 1, BULK_VALUE_BYTES, None));
+        while let Some(batch) = batch.as_ref().filter(|_| !workload.has_reached(Phase::Calm))
+            && producer.deliver(&mut router, batch).await.is_err()
+        {
+            router.back_off().await;
+        }
+        router.io.sleep(ms(router.rng.between(30, 120))).await;
+    }
+    let delete = async |router: &mut Router| {
+        let target = workload.target(router, target.id)?;
+        let end = workload.list_offset(router, &target, LATEST).await?;
+        operator::delete_records(&workload, router, &target, end).await
+    };
+    retry(&mut router, delete).await;
+}
+
+/// Runs transactions, with an epoch for each if `bumps_epoch` (KIP-890), and otherwise with the older protocol.
+pub(super) async fn transact(workload: Rc<Workload>, mut router: Router, bumps_epoch: bool) {
+    let id = Some(if bumps_epoch { "new-protocol" } else { "old-protocol" });
+    loop {
+        // The new epoch ends the transaction that the previous one has left open.
+        let mut producer = Producer::with_id(&workload, &mut router, id, if bumps_epoch { 13 } else { 11 }).await;
+        loop {
+            workload.pause(&mut router, if workload.has_reached(Phase::Calm) { 2_000 } else { 400 }).await;
+            if workload.has_reached(Phase::Stopping) {
+                return;
+            }
+            if producer.run_transaction(&mut router).await.is_err() {
+                break;
+            }
+        }
+    }
+}

@@ -1,0 +1,243 @@
+//! The nemesis injects machine-level faults into a cluster: crashes, pauses, network partitions, and full, lost or
+//! restored disks.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use engine_runtime::io::Class;
+use engine_runtime::io::sim::{CrashKind, Faults};
+use testkit::TestRng;
+
+use super::load::Clients;
+use super::ms;
+use super::versions::Builds;
+use crate::cluster::{Broker, Cluster};
+
+pub(super) struct Nemesis<'a> {
+    cluster: &'a Cluster,
+    clients: &'a Rc<Clients>,
+    rng: TestRng,
+    /// Whether a disk has been lost. Losing a second one could destroy the quorum's majority.
+    has_lost_disk: bool,
+    /// True while a restore may create partitions. Their leader is their only replica in sync, so it must keep its disk.
+    pub is_restoring: bool,
+    /// The broker whose disk has been copied for a later restore.
+    copied: Option<&'a Broker>,
+    pub builds: Builds,
+    /// The shard count of every start. By default, each start picks one.
+    pub shards: Option<usize>,
+    pub faults: u64,
+    pub crashes: u64,
+    pub starts: u64,
+    pub tally: BTreeMap<&'static str, u64>,
+}
+
+impl<'a> Nemesis<'a> {
+    pub(super) fn new(cluster: &'a Cluster, clients: &'a Rc<Clients>, rng: TestRng) -> Nemesis<'a> {
+        Nemesis {
+            cluster,
+            clients,
+            rng,
+            has_lost_disk: false,
+            is_restoring: false,
+            copied: None,
+            builds: Builds::new(cluster.world.seed(), false),
+            shards: None,
+            faults: 0,
+            crashes: 0,
+            starts: 0,
+            tally: BTreeMap::new(),
+        }
+    }
+
+    /// Starts the clients and brokers. Faults are already active during bootstrap.
+    pub(super) fn begin(&mut self) {
+        let (io, clients) = (self.cluster.world.io(self.cluster.clients, 0), self.clients.clone());
+        io.spawn(Class::Foreground, clients.start(io.clone()));
+        self.start_all();
+        self.run_for(4_000);
+    }
+
+    /// Injects one random fault and lets the cluster run for a while.
+    pub(super) fn inject_fault(&mut self) {
+        if self.builds.advance(self.cluster, self.clients) {
+            *self.tally.entry("upgrades").or_default() += 1;
+        }
+        let (brokers, world) = (self.cluster.brokers(), &self.cluster.world);
+        let (one, other) = (self.rng.pick(brokers), self.rng.pick(brokers));
+        let (kind, delay) = (*self.rng.pick(&[CrashKind::Kill, CrashKind::PowerLoss]), ms(self.rng.below(30)));
+        let name = match self.rng.below(16) {
+            _ if !one.is_running() => "late starts",
+            0 | 1 if self.copied.is_none() && !self.has_lost_disk => {
+                world.crash(one.broker, CrashKind::PowerLoss);
+                one.copy_disk();
+                (self.copied, self.crashes) = (Some(one), self.crashes + 1);
+                "single-broker crashes"
+            }
+            0..=4 => {
+                world.crash_after(one.broker, kind, delay);
+                self.crashes += 1;
+                "single-broker crashes"
+            }
+            5 => {
+                let running = brokers.iter().filter(|it| it.is_running());
+                running.for_each(|it| world.crash_after(it.broker, CrashKind::TotalPowerLoss, delay));
+                self.crashes += 1;
+                "cluster-wide power losses"
+            }
+            6 => {
+                world.stop(one.broker);
+                "stops"
+            }
+            7 | 8 => {
+                world.pause(one.broker, ms(self.rng.below(5_000)));
+                "pauses"
+            }
+            9 | 10 if one.broker != other.broker => {
+                world.block_link(one.broker, other.broker);
+                "one-way partitions"
+            }
+            11 | 12 => {
+                for other in brokers.iter().filter(|other| other.broker != one.broker) {
+                    world.block_link(one.broker, other.broker);
+                    world.block_link(other.broker, one.broker);
+                }
+                "isolations"
+            }
+            13 => {
+                one.fill_disks(None, self.rng.below(100_000));
+                "full disks"
+            }
+            _ if self.is_restoring => return,
+            _ if self.has_lost_disk || !self.clients.loses_disks || !self.wait_until_in_sync() => return,
+            _ => {
+                self.has_lost_disk = true;
+                self.crashes += 1;
+                if let Some(copied) = self.copied.take() {
+                    world.crash(copied.broker, CrashKind::Kill);
+                    copied.restore_disk_copy();
+                    "restored disks"
+                } else {
+                    world.crash(one.broker, CrashKind::Kill);
+                    one.lose_disk();
+                    "lost disks"
+                }
+            }
+        };
+        tracing::info!(one = one.node_id, other = other.node_id, "injecting fault: {name}");
+        *self.tally.entry(name).or_default() += 1;
+        self.faults += 1;
+        let max_ms = *self.rng.pick(&[100, 1_000, 4_000]);
+        self.run_for(max_ms);
+        if !self.rng.one_in(3) {
+            self.heal();
+            self.start_all();
+            self.run_for(2_000);
+        }
+    }
+
+    /// Runs for 40 ms plus a random time below `max_ms`.
+    fn run_for(&mut self, max_ms: u64) {
+        self.cluster.world.run_for(ms(40 + self.rng.below(max_ms)));
+    }
+
+    pub(super) fn heal(&self) {
+        self.cluster.world.heal();
+        self.cluster.brokers().iter().for_each(Broker::restore_disk_space);
+    }
+
+    pub(super) fn start_all(&mut self) {
+        for broker in self.cluster.brokers().iter().filter(|it| !it.is_running()) {
+            // Only disk errors and a decommission may stop a broker. Any other cause would recur after a restart.
+            let is_disk_error = |reason: &&String| {
+                reason.contains("os error")
+                    || reason.contains("disk")
+                    || reason.contains("not cleanly")
+                    || reason.contains("write")
+                    || reason.contains("older copy")
+            };
+            let (id, failures) = (broker.node_id, broker.take_failures());
+            // If the id is freed at once, the node sees only that it is no longer registered.
+            let is_decommission = |reason: &&String| {
+                reason.contains("was decommissioned")
+                    || (reason.contains("no longer registered") && self.clients.decommissioned.borrow().contains(&id))
+            };
+            assert_eq!(
+                failures.iter().find(|reason| !is_disk_error(reason) && !is_decommission(reason)),
+                None,
+                "broker {id}, after {:?}",
+                self.tally
+            );
+            self.builds.pick(broker);
+            broker.start(self.shards.unwrap_or_else(|| self.rng.between(1, 3) as usize), false);
+            self.starts += 1;
+        }
+    }
+
+    /// Heals the nemesis faults and returns whether all replicas are in sync within a few seconds.
+    fn wait_until_in_sync(&mut self) -> bool {
+        self.heal();
+        (0..10).any(|_| {
+            self.start_all();
+            self.run_for(1_000);
+            self.cluster.brokers().iter().all(Broker::is_running) && self.is_in_sync()
+        })
+    }
+
+    fn is_in_sync(&self) -> bool {
+        let (clients, count) = (self.clients.clone(), self.cluster.brokers().len() as i32);
+        self.cluster.world.block_on(self.cluster.clients, move |io| async move {
+            let mut router = clients.router(io, 0);
+            // An isolated broker returns stale metadata, and a paused one returns it late. So query all brokers twice.
+            for broker in (1..=count).chain(1..=count) {
+                if router.refresh_from(broker).await.is_err() || !router.is_in_sync() {
+                    return false;
+                }
+            }
+            true
+        })
+    }
+
+    /// Disables the simulator's random disk and network faults.
+    pub(super) fn stop_random_faults(&self) {
+        self.cluster.world.set_faults(Faults::none());
+    }
+
+    /// Stops faults and clients, then waits until all requests have completed and all replicas are in sync.
+    pub(super) fn quiesce(&mut self) {
+        self.stop_random_faults();
+        self.clients.stop();
+        if self.crashes == 0 {
+            self.cluster.world.crash_after(self.cluster.broker, CrashKind::Kill, ms(1));
+            self.crashes += 1;
+        }
+        // An earlier fault can still stop a broker several seconds later.
+        let (began, mut stable_seconds) = (self.cluster.world.now(), 0);
+        while stable_seconds < 6 || !self.clients.have_stopped() || !self.is_in_sync() {
+            assert!(
+                self.cluster.world.now().since(began) < self.clients.recovery_time(ms(120_000)),
+                "the cluster did not recover after faults stopped: {}",
+                self.describe_state()
+            );
+            stable_seconds = if self.cluster.brokers().iter().all(Broker::is_running) { stable_seconds + 1 } else { 0 };
+            self.heal();
+            self.start_all();
+            self.cluster.world.run_for(ms(1_000));
+        }
+    }
+
+    pub(super) fn describe_state(&self) -> String {
+        let clients = self.clients.clone();
+        let observed = self.cluster.world.block_on(self.cluster.clients, move |io| async move {
+            let mut router = clients.router(io, 0);
+            router.back_off().await;
+            router
+                .metadata
+                .into_iter()
+                .map(|(name, it)| format!("{name:?} leader {} ISR {:?} replicas {:?}", it.leader, it.isr, it.replicas))
+                .collect::<Vec<_>>()
+        });
+        let ready: Vec<bool> = self.cluster.brokers().iter().map(Broker::is_ready).collect();
+        format!("{} clients running, brokers ready: {ready:?}, {}", self.clients.running.get(), observed.join("; "))
+    }
+}

@@ -1,0 +1,153 @@
+//! A consumer gets its evicted records however seldom it fetches (TS19).
+
+use engine::node::remote_admin::{ManifestChoice, RemoteAdmin, RemoteRequest};
+use engine_runtime::io::sim::store::{StoreMethod, StoreMode};
+use wire::protocol::ErrorCode;
+use wire::protocol::messages::fetch::FetchRequest;
+
+use super::{EVICTED, Fetched, Tiered, fetch_request, secs};
+
+/// Returns a broker with three evicted records in the topic `old`, and a local one in the topic `live`.
+fn old_and_live() -> Tiered {
+    let tiered = Tiered::new();
+    tiered.create("old", 1, EVICTED);
+    tiered.create("live", 1, &[]);
+    tiered.produce("old", 0, &[1, 2, 3], 10);
+    tiered.produce("live", 0, &[1], 10);
+    tiered.await_eviction("old", 3);
+    tiered
+}
+
+fn both() -> FetchRequest<'static> {
+    fetch_request(&[("live", 0, 0), ("old", 0, 0)])
+}
+
+#[test]
+fn a_fetch_with_local_records_also_returns_evicted_ones() {
+    for isolation_level in [0, 1] {
+        let (fetched, _) = old_and_live().fetch(FetchRequest { isolation_level, ..both() });
+        assert_eq!(fetched, [Fetched { error: 0, end: Some(1) }, Fetched { error: 0, end: Some(3) }]);
+    }
+}
+
+#[test]
+fn a_slow_consumer_advances_although_the_store_is_slower_than_its_fetch() {
+    for interval in [15, 90] {
+        let tiered = old_and_live();
+        tiered.store.set_mode(StoreMode::Slow(secs(1)));
+        assert_eq!(tiered.fetch(both()).0[1].end, None);
+        tiered.broker.run_for(secs(interval));
+        assert_eq!(tiered.fetch(both()).0[1].end, Some(3), "after {interval} s");
+    }
+}
+
+#[test]
+fn evicted_records_do_not_wait_for_min_bytes() {
+    let request = FetchRequest { min_bytes: 1 << 20, max_wait_ms: 20_000, ..fetch_request(&[("old", 0, 0)]) };
+    let (fetched, time) = old_and_live().fetch(request);
+    assert!(fetched[0].end == Some(3) && time < secs(1), "{fetched:?} after {time:?}");
+}
+
+#[test]
+fn a_slow_consumer_gets_more_partitions_than_the_cache_holds() {
+    const PARTITIONS: i32 = 12;
+    let tiered = Tiered::with_memory(64 << 20);
+    tiered.create("old", PARTITIONS, EVICTED);
+    tiered.create("live", 1, &[]);
+    tiered.produce("live", 0, &[1], 10);
+    (0..PARTITIONS).for_each(|partition| tiered.produce("old", partition, &[1], 800_000));
+    tiered.await_eviction("old", 1);
+    let mut positions: Vec<_> = (0..PARTITIONS).map(|partition| ("old", partition, 0)).collect();
+    while !positions.is_empty() {
+        let (fetched, _) = tiered.fetch(fetch_request(&[&positions[..], &[("live", 0, 0)]].concat()));
+        let before = positions.len();
+        let mut results = fetched.iter();
+        positions.retain(|_| results.next().is_some_and(|it| it.end.is_none()));
+        assert!(positions.len() < before, "no partition has advanced: {fetched:?}");
+        tiered.broker.run_for(secs(8));
+    }
+}
+
+#[test]
+fn the_partitions_of_a_slow_consumer_take_turns_in_a_full_cache() {
+    const PARTITIONS: i32 = 8;
+    const FETCHES: i64 = 24;
+    /// With so little memory, the four partitions of a shard share one block. Priority begins after two wasted loads.
+    const MAX_EMPTY_FETCHES: u32 = 5;
+    let tiered = Tiered::with_memory(256 << 10);
+    tiered.create("old", PARTITIONS, EVICTED);
+    for partition in 0..PARTITIONS {
+        (0..FETCHES).for_each(|_| tiered.produce("old", partition, &[1], 4_000));
+    }
+    tiered.await_eviction("old", FETCHES);
+    let mut positions: Vec<_> = (0..PARTITIONS).map(|partition| ("old", partition, 0)).collect();
+    let mut empty_fetches = [0; PARTITIONS as usize];
+    for _ in 0..FETCHES {
+        let mut request = fetch_request(&positions);
+        // Each partition returns one batch, and the response has space for all of them.
+        request.topics.iter_mut().for_each(|topic| topic.partitions[0].partition_max_bytes = 6_000);
+        let (fetched, _) = tiered.fetch(request);
+        for (((.., offset), count), result) in positions.iter_mut().zip(&mut empty_fetches).zip(fetched) {
+            *offset = result.end.unwrap_or(*offset);
+            *count = if result.end.is_some() { 0 } else { *count + 1 };
+        }
+        assert!(empty_fetches.iter().all(|count| *count <= MAX_EMPTY_FETCHES), "{empty_fetches:?} at {positions:?}");
+        tiered.broker.run_for(secs(8));
+    }
+}
+
+#[test]
+fn a_hung_store_hardly_delays_the_local_partitions_of_a_fetch() {
+    let tiered = old_and_live();
+    tiered.store.set_mode(StoreMode::Hung);
+    let mut total = secs(0);
+    for _ in 0..40 {
+        let (fetched, time) = tiered.fetch(both());
+        assert_eq!(fetched[0].end, Some(1));
+        total += time;
+        tiered.broker.run_for(secs(1));
+    }
+    assert!(total < secs(2), "{total:?}");
+}
+
+#[test]
+fn a_slow_consumer_learns_that_the_store_refuses_its_records() {
+    let tiered = old_and_live();
+    tiered.refuse(StoreMethod::Get, ".log.");
+    let has_failed = (0..4).any(|_| {
+        tiered.broker.run_for(secs(20));
+        tiered.fetch(both()).0[1].error == ErrorCode::KafkaStorageError.code()
+    });
+    assert!(has_failed);
+    tiered.store.set_refusal(None);
+    tiered.broker.run_for(secs(20));
+    assert_eq!(tiered.fetch(both()).0[1], Fetched { error: 0, end: Some(3) });
+}
+
+/// TS25: the rolled-back log has the store's leader epoch, but one batch in place of the store's two.
+#[test]
+fn adopted_records_replace_the_local_ones_at_once() {
+    let tiered = Tiered::new();
+    let id = tiered.create("t", 1, EVICTED);
+    tiered.produce("t", 0, &[1], 10);
+    tiered.await_eviction("t", 1);
+    tiered.broker.roll_back_after(|| {
+        for end in [3, 5] {
+            tiered.produce("t", 0, &[2; 2], 10);
+            tiered.await_eviction("t", end);
+        }
+    });
+    tiered.await_that(10, "the freeze", || tiered.broker.remote_status()["partitions"][0]["is_frozen"] == true);
+    tiered.configure("t", "local.retention.ms", "-2");
+    tiered.produce("t", 0, &[3; 6], 10);
+    tiered.broker.on_core(async move |core| {
+        let sequence = core.image().remote.pointer(id, 0).sequence;
+        let adopt = RemoteRequest::Adopt("t".into(), 0, ManifestChoice::Newest, sequence);
+        RemoteAdmin::new(&core).serve(adopt).await.expect("the manifest is adopted");
+    });
+    let ends = || [1, 3, 5].map(|offset| tiered.fetch(fetch_request(&[("t", 0, offset)])).0[0].end);
+    assert_eq!(ends(), [3, 5, 7].map(Some));
+    tiered.configure("t", "local.retention.ms", "500");
+    tiered.await_eviction("t", 7);
+    assert_eq!(ends(), [3, 5, 7].map(Some));
+}

@@ -1,7 +1,9 @@
-//! Checks of the repository that the compiler cannot make. They read the sources as text and depend on no other crate.
+//! Checks of the repository that the compiler cannot make. They read the sources as text and depend on no crate of the
+//! workspace.
 
 mod docs;
 mod formats;
+mod profiles;
 mod structure;
 
 use std::path::Path;

@@ -1,9 +1,12 @@
 //! Helpers that several test binaries share. The crate must not know the engine, so that no change rebuilds it.
 //!
 //! Start from [`CapturedLog`], which collects log lines, or from [`TestRng`], which generates the choices of a seed.
+//! A test that limits CPU time takes its limit from [`cpu_limit()`].
 
 mod captured_log;
+mod cpu_limit;
 mod rng;
 
 pub use self::captured_log::CapturedLog;
+pub use self::cpu_limit::cpu_limit;
 pub use self::rng::TestRng;

@@ -361,7 +361,7 @@ fn exit_process(files: &RunFiles, outcome: Result<(), run::FatalError>) {
             exit_without_destructors(0)
         }
         // The node has no replicas left, and a service manager must not restart it.
-        Err(error) if error.to_string().contains(engine_control::quorum::member::DECOMMISSIONED) => {
+        Err(error) if error.is_decommissioned() => {
             static STOP: Once = Once::new();
             STOP.call_once(|| {
                 tracing::info!("{error}");

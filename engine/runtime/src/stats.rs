@@ -411,7 +411,7 @@ pub struct RemoteStats {
     /// The partitions that are frozen, or whose last upload or deletion failed.
     pub stalled_partitions: Gauge,
     /// The reason why each [`RemoteTask`] keeps failing, if it does.
-    failures: Mutex<[Option<String>; 3]>,
+    failures: Mutex<[Option<RemoteFailure>; 3]>,
 }
 
 /// The work on the remote store whose failure does not stall a partition.
@@ -425,14 +425,23 @@ pub enum RemoteTask {
     Backup,
 }
 
+/// The reason why a [`RemoteTask`] keeps failing.
+#[derive(Debug)]
+pub enum RemoteFailure {
+    /// Backups wait for the end of a restore.
+    UnfinishedRestore,
+    /// An error, as a clause for the operator.
+    Error(String),
+}
+
 impl RemoteStats {
-    fn locked_failures(&self) -> std::sync::MutexGuard<'_, [Option<String>; 3]> {
+    fn locked_failures(&self) -> std::sync::MutexGuard<'_, [Option<RemoteFailure>; 3]> {
         self.failures.lock().expect("the lock of the remote failures is not poisoned")
     }
 
     /// Records why `task` keeps failing, or with `None` that it works.
     #[inline]
-    pub fn set_failure(&self, task: RemoteTask, reason: Option<String>) {
+    pub fn set_failure(&self, task: RemoteTask, reason: Option<RemoteFailure>) {
         self.locked_failures()[task as usize] = reason;
     }
 
@@ -442,10 +451,14 @@ impl RemoteStats {
         self.locked_failures()[task as usize].is_some()
     }
 
-    /// Returns the reasons why tasks keep failing on this core.
+    /// Returns the errors with which tasks keep failing on this core.
     #[inline]
     pub fn failures(&self) -> Vec<String> {
-        self.locked_failures().iter().flatten().cloned().collect()
+        let error_of = |failure: &RemoteFailure| match failure {
+            RemoteFailure::UnfinishedRestore => None,
+            RemoteFailure::Error(error) => Some(error.clone()),
+        };
+        self.locked_failures().iter().flatten().filter_map(error_of).collect()
     }
 }
 

@@ -81,7 +81,7 @@ pub struct ClusterConfig {
 pub async fn claim_metadata(io: &Io, data_dirs: &[PathBuf]) -> Result<(Vec<File>, PathBuf), StartError> {
     let directory = find_metadata(io, data_dirs, None).await?.join(METADATA_DIRECTORY);
     if !MetadataLog::exists_in(io, &directory).await.unwrap_or(false) {
-        return Err(StartError(format!("no metadata log found in directory {}", directory.display())));
+        return Err(StartError::Failed(format!("no metadata log found in directory {}", directory.display())));
     }
     let mut locks = Vec::new();
     for data_dir in data_dirs {
@@ -213,7 +213,7 @@ impl Core {
         if !logs_without_slot(recovered, &image, config.node_id).is_empty() {
             let reason = "a partition of which this broker has an old log was created again while the broker was \
                           starting; start the broker again";
-            return Err(StartError(reason.to_owned()));
+            return Err(StartError::Failed(reason.to_owned()));
         }
         let is_not_electable = |id: &&PartitionId| {
             image

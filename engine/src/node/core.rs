@@ -15,7 +15,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use engine_control::controller::{ControllerReply, ControllerRequest, MetadataLimits};
-use engine_control::quorum::member::{Lease, Member};
+use engine_control::quorum::member::{Lease, Member, MemberError};
 use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::brokers::{Broker, Endpoint};
 use engine_metadata::metadata::image::LocalImage;
@@ -95,7 +95,8 @@ pub enum Message {
     /// lease, the time during which it counts as alive.
     Lease(Lease),
     /// Tells the receiving core that this node's cluster metadata is out of date. The other voters have committed newer
-    /// entries, but this node cannot write its metadata log. See [`engine_control::quorum::member::MemberEvent::StaleMetadata`].
+    /// entries, but this node cannot write its metadata log. See
+    /// [`engine_control::quorum::member::MemberEvent::StaleMetadata`].
     StaleMetadata,
     /// Hands an incoming replication connection from another broker to the local shard that will serve it.
     Stream(ShardPeer, DetachedStream),
@@ -210,7 +211,8 @@ pub(crate) struct CoreState {
     ///
     /// Only the CPU core that handles cluster metadata has one. `None` on the other cores.
     pub(super) member: RefCell<Option<Rc<Member>>>,
-    pub(super) expelled: DiskFailure,
+    pub(super) expelled: RefCell<Option<MemberError>>,
+    pub(super) expelled_notify: Notify,
 }
 
 impl ReplyRouter for CoreState {
@@ -348,8 +350,8 @@ impl Core {
     }
 
     /// Waits until the node can no longer be part of its cluster, and returns the reason. The process must then exit.
-    pub async fn expelled(&self) -> String {
-        self.0.expelled.wait().await
+    pub async fn expelled(&self) -> MemberError {
+        self.0.expelled_notify.wait_until(|| self.0.expelled.borrow().clone()).await
     }
 
     /// Sends an inter-broker request to the shard that leads a partition, on this or another broker. The receiver

@@ -166,7 +166,7 @@ pub(super) async fn find_metadata<'a>(
         match with_metadata {
             Some(other) if has_metadata => {
                 let (one, other): (&PathBuf, &PathBuf) = (data_dir, other);
-                return Err(StartError(format!(
+                return Err(StartError::Failed(format!(
                     "the data directories {} and {} both hold a metadata log, so they belong to different brokers; \
                      remove one of them from --data-dir",
                     other.display(),
@@ -179,7 +179,7 @@ pub(super) async fn find_metadata<'a>(
     }
     match (with_metadata.map(PathBuf::as_path).or(replacement), with_records) {
         (Some(data_dir), _) => Ok(data_dir),
-        (None, Some(data_dir)) => Err(StartError(format!(
+        (None, Some(data_dir)) => Err(StartError::Failed(format!(
             "the data directory {} holds records but no metadata log (subdirectory @metadata). If @metadata is in \
              another data directory, add that one with --data-dir. Otherwise, restore an up-to-date copy of \
              @metadata, or move the data directory away to start without its records. Corelog cannot use the \
@@ -206,7 +206,7 @@ pub(super) fn check_metadata_dir_active(data_dir: &Path, config: &NodeConfig) ->
         return Ok(());
     }
     let metadata = data_dir.join(METADATA_DIRECTORY);
-    Err(StartError(format!(
+    Err(StartError::Failed(format!(
         "the data directory {} cannot be emptied by --retire-dir: it holds the metadata log, which must be moved by \
          hand. While the broker is stopped, move {} to {}",
         data_dir.display(),
@@ -229,7 +229,7 @@ pub(super) async fn check_stale_directories(io: &Io, stale: &[PathBuf]) -> Resul
             journals => !journals.map_err(StartError::io_at("cannot list the journals in", data_dir))?.is_empty(),
         };
         if has_journals || entries.iter().any(|entry| entry.is_dir && is_partition(&entry.name)) {
-            return Err(StartError(format!(
+            return Err(StartError::Failed(format!(
                 "the data directory {} is out of date compared with the broker's other data directories. It was left \
                  out of an earlier run, or restored from an old backup. Remove it from --data-dir, move its contents \
                  away to reuse it empty, or restore all data directories to the same point in time",
@@ -256,7 +256,7 @@ pub(super) async fn claim(io: &Io, data_dir: &Path) -> Result<engine_runtime::io
     })?;
     match lock(io, &file).await {
         Ok(()) => Ok(file),
-        Err(error) => Err(StartError(format!(
+        Err(error) => Err(StartError::Failed(format!(
             "the data directory {} is in use: {error}; stop the other broker, or use a different --data-dir",
             data_dir.display()
         ))),

@@ -2,7 +2,8 @@
 //!
 //! Each shard runs one [`LagMonitor`] for the groups that it coordinates. A round takes the groups a page at a time,
 //! asks the partition leaders with one request per leading shard, and ends by publishing all results in the core's
-//! [statistics](engine_runtime::stats::groups). Readers of the results therefore never wait for a shard or another broker.
+//! [statistics](engine_runtime::stats::groups). Readers of the results therefore never wait for a shard or another
+//! broker.
 
 pub(super) mod backlog;
 

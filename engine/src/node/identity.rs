@@ -38,7 +38,7 @@ pub(super) async fn claim_for(io: &Io, file: &File, data_dir: &Path, node_id: i3
     let (owner, is_unreadable) = check_format(io, file, data_dir).await?;
     match owner {
         Some(found) if found == node_id => Ok(()),
-        Some(found) => Err(StartError(format!(
+        Some(found) => Err(StartError::Failed(format!(
             "the data directory {directory} belongs to node {found}, but this is node {node_id}; start with \
              --node-id {found}, or with another --data-dir"
         ))),
@@ -81,7 +81,7 @@ pub(crate) async fn check_recorded_format(io: &Io, dir: &Path) -> Result<(), Sta
 
 fn check_format_number(format: u16, dir: &Path) -> Result<(), StartError> {
     OtherFormat::check(format)
-        .map_err(|error| StartError(format!("cannot use the directory {}: {error}", dir.display())))
+        .map_err(|error| StartError::Failed(format!("cannot use the directory {}: {error}", dir.display())))
 }
 
 /// Checks the format of the metadata log and the checkpoints in a directory that has no identity, such as a backup that
@@ -90,14 +90,14 @@ async fn check_format_of_contents(io: &Io, dir: &Path) -> Result<(), StartError>
     if let Err(error @ MetadataLogError::OtherFormat(..)) =
         MetadataLog::inspect(io, &dir.join(METADATA_DIRECTORY)).await
     {
-        return Err(StartError(error.to_string()));
+        return Err(StartError::Failed(error.to_string()));
     }
     let root = journals_dir(dir);
     for number in recovery::journals(io, &root).await.unwrap_or_default() {
         if let Err(error) = checkpoint::load(io, &root.join(number.to_string())).await
             && error.kind() == io::ErrorKind::Unsupported
         {
-            return Err(StartError(error.to_string()));
+            return Err(StartError::Failed(error.to_string()));
         }
     }
     Ok(())

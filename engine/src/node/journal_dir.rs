@@ -71,7 +71,7 @@ impl<'a> JournalDir<'a> {
         if let Some(dir) =
             find_listed(io, &config.data_dirs).await.map_err(StartError::io("cannot read the data directories"))?
         {
-            return Err(StartError(format!(
+            return Err(StartError::Failed(format!(
                 "{} is a journal directory, not a data directory; remove it from --data-dir",
                 dir.display()
             )));
@@ -188,7 +188,10 @@ async fn lock_dir(io: &Io, dir: &Path) -> Result<File, StartError> {
     let remedy = "mount its device, or create the directory if it is new. The directory must be writable";
     let entries = io.read_dir(dir).await.map_err(failed(remedy))?;
     if entries.iter().any(|entry| entry.name == METADATA_DIRECTORY || entry.name == meta_properties::NAME) {
-        return Err(StartError(format!("{} is a data directory; give --journal-dir its own directory", dir.display())));
+        return Err(StartError::Failed(format!(
+            "{} is a data directory; give --journal-dir its own directory",
+            dir.display()
+        )));
     }
     // The operator may just have created the directory, so its entry must be flushed.
     super::data_dir::make_dir(io, dir).await.map_err(failed(remedy))?;
@@ -225,7 +228,7 @@ pub(super) async fn check(
             }
         };
         if has_journals(io, dir).await.map_err(StartError::io_at("cannot list the journals in", dir))? {
-            return Err(StartError(format!(
+            return Err(StartError::Failed(format!(
                 "the journal directory {} {problem}. If losing the records is acceptable, move the journal \
                  directory's contents away",
                 dir.display()
@@ -238,7 +241,7 @@ pub(super) async fn check(
         Some(dir) => format!("the directory {} does not hold them", dir.display()),
         None => "that directory is missing or not configured".to_owned(),
     };
-    Err(StartError(format!(
+    Err(StartError::Failed(format!(
         "this broker keeps its journals (write-ahead logs) in {0}, but {found}. Mount its device and start with \
          --journal-dir {0}, or with --retire-journal-dir {0} to move the journals to the data directories. If the \
          device is lost, --accept-loss with an empty --journal-dir starts the broker with empty partitions",

@@ -104,7 +104,7 @@ impl Losses {
                     continue;
                 }
                 if state.electable().all(|replica| replica == own) {
-                    return Err(StartError(format!(
+                    return Err(StartError::Failed(format!(
                         "partition {}-{partition} has no in-sync replica on another broker, so this broker cannot copy \
                          its missing data: {error}",
                         topic.name
@@ -164,7 +164,7 @@ pub(crate) async fn dry_run_startup_checks(
 /// evidence is that topics exist but no journal checkpoint was found.
 fn check_any_checkpoint(root: &Path, recovered: &Recovered, has_had_topics: bool) -> Result<(), StartError> {
     if recovered.has_no_checkpoints() && has_had_topics {
-        return Err(StartError(format!(
+        return Err(StartError::Failed(format!(
             "the journal (write-ahead log) directory {} holds no checkpoint, the file that lists each partition's \
              segments. Topics exist, so this file was lost. Restore the latest state of this directory, or restore \
              the whole data directory to one point in time. If you start with --accept-loss instead, partitions that \
@@ -181,7 +181,7 @@ fn check_any_checkpoint(root: &Path, recovered: &Recovered, has_had_topics: bool
 /// Recovery needs both: the journal holds the records not yet in segments, and its checkpoint lists the segments.
 fn check_lost_journal(lost: Option<usize>) -> Result<(), StartError> {
     let Some(number) = lost else { return Ok(()) };
-    Err(StartError(format!(
+    Err(StartError::Failed(format!(
         "the write-ahead log directory @journal/{number} is missing or has no checkpoint (the file that lists each \
          partition's segments). Some partitions cannot be recovered without it. Restore that directory, or restore \
          the whole data directory to one point in time. If losing their records is acceptable, start with \
@@ -200,7 +200,7 @@ fn check_stale_metadata(data_dir: &Path, recovered: &Recovered, image: &Metadata
     if unknown == 0 || !image.knows_all_deletions() {
         return Ok(());
     }
-    Err(StartError(format!(
+    Err(StartError::Failed(format!(
         "the metadata log in {} is an older copy: this broker stores records of {unknown} partitions that the \
          metadata log does not list. Restore the latest metadata log, or start with --accept-loss if losing these \
          records is acceptable",
@@ -231,7 +231,7 @@ fn check_missing_directory(missing: &[String], lost: usize, journals_missing: bo
              {lost} partitions are missing"
         ),
     };
-    Err(StartError(error).with_remedy(
+    Err(StartError::Failed(error).with_remedy(
         "mount the disk or add the directory with --data-dir, or start with --accept-loss if its contents are lost",
     ))
 }

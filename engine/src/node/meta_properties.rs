@@ -167,7 +167,7 @@ impl Directories {
             };
             if let Some(at) = ids.iter().position(|other| *other == id) {
                 let (one, other) = (data_dirs[at].display(), dir.display());
-                return Err(StartError(format!(
+                return Err(StartError::Failed(format!(
                     "the data directories {one} and {other} are copies of the same directory; remove the older one \
                      from --data-dir"
                 )));
@@ -285,20 +285,21 @@ pub(super) async fn chosen_cluster_id(io: &Io, config: &NodeConfig) -> Result<Op
     for dir in &config.data_dirs {
         let Ok(text) = read_text(io, dir).await else { continue };
         let path = dir.join(NAME).display().to_string();
-        let found = KafkaProperties::parse(&text)
-            .map_err(|reason| StartError(format!("the file {path} {reason}; start with an empty data directory")))?;
+        let found = KafkaProperties::parse(&text).map_err(|reason| {
+            StartError::Failed(format!("the file {path} {reason}; start with an empty data directory"))
+        })?;
         let Some(KafkaProperties { cluster_id, node_id, .. }) = found else { continue };
         if node_id != config.node_id {
-            return Err(StartError(format!(
+            return Err(StartError::Failed(format!(
                 "the file {path} belongs to node {node_id}, but this is node {}; correct node.id, or use another data \
                  directory",
                 config.node_id
             )));
         }
-        let own = ChosenClusterId::new(&cluster_id, path.as_str()).map_err(StartError)?;
+        let own = ChosenClusterId::new(&cluster_id, path.as_str()).map_err(StartError::Failed)?;
         let first = chosen.get_or_insert(own);
         if first.id() != cluster_id {
-            return Err(StartError(format!(
+            return Err(StartError::Failed(format!(
                 "{path} gives the cluster id {cluster_id}, but {} gives {}; use the same id in both",
                 first.source(),
                 first.id()
@@ -346,7 +347,7 @@ fn check(dir: &Path, found: &MetaProperties, instance_id: &str, node_id: i32) ->
     if found.instance_id == instance_id && found.node_id == node_id {
         return Ok(());
     }
-    Err(StartError(format!(
+    Err(StartError::Failed(format!(
         "the data directory {} belongs to node {} of cluster {}, but this is node {node_id} of cluster {instance_id}; \
          list only this node's own directories in --data-dir",
         dir.display(),

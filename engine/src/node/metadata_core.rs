@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use engine_control::controller::sessions::SessionTiming;
 use engine_control::quorum::METADATA_DIRECTORY;
-use engine_control::quorum::member::{DECOMMISSIONED, Member, MemberConfig};
+use engine_control::quorum::member::{Member, MemberConfig, MemberError};
 use engine_metadata::metadata::{NewImage, features};
 use engine_runtime::io::{Class, YieldBudget};
 use engine_runtime::limits::max_unauthenticated_peers;
@@ -66,17 +66,23 @@ impl Core {
     /// Runs `member`, and records the reason when it stops. Only its disk can stop a single node that has started.
     async fn run_member(self, member: Rc<Member>, config: MemberConfig) {
         let result = member.clone().run(self.io().clone(), config).await;
-        let reason = result.expect_err("the quorum member must run until it fails").to_string();
-        match self.config().cluster {
-            None if member.is_publishing() => self.0.failure.set(format!("cannot write the metadata log: {reason}")),
-            Some(_) if reason != DECOMMISSIONED => self.0.expelled.set(reason),
-            _ => self.0.expelled.set_without_logging(reason),
+        let error = result.expect_err("the quorum member must run until it fails");
+        match (&self.config().cluster, &error) {
+            (None, _) if member.is_publishing() => {
+                return self.0.failure.set(format!("cannot write the metadata log: {error}"));
+            }
+            (Some(_), MemberError::Failed(_)) => {
+                tracing::error!("fatal error ({error}); this node stops acknowledging writes and will exit");
+            }
+            _ => {}
         }
+        self.0.expelled.replace(Some(error));
+        self.0.expelled_notify.notify();
     }
 
     /// Awaits `work`, unless the quorum member stops first.
     pub(super) async fn unless_expelled<T>(&self, work: impl Future<Output = T>) -> Result<T, StartError> {
-        or(async { Ok(work.await) }, async { Err(StartError(self.expelled().await)) }).await
+        or(async { Ok(work.await) }, async { Err(StartError::Expelled(self.expelled().await)) }).await
     }
 
     /// Relays between `member`, this node's participant in the controller quorum, and the threads that own partitions.

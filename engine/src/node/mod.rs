@@ -53,6 +53,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine_control::controller::MetadataLimits;
+use engine_control::quorum::member::MemberError;
 use engine_metadata::metadata::MetadataRecord;
 use engine_metadata::metadata::Settings;
 use engine_metadata::metadata::cordon::{self, LogDir};
@@ -134,7 +135,7 @@ impl NodeConfig {
     /// Returns the data directories that may hold partitions.
     fn log_dirs(&self) -> Result<Vec<LogDir>, StartError> {
         cordon::log_dirs(&self.data_dirs[..self.data_dirs.len() - self.retired_dirs], &self.settings)
-            .map_err(StartError)
+            .map_err(StartError::Failed)
     }
 
     /// Returns true if this node hosts partitions, false if it is only a controller.
@@ -243,23 +244,29 @@ impl NodeConfig {
     }
 }
 
-/// A startup failure, as a message for the operator that includes the remedy.
+/// The reason why a node does not start.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("{0}")]
-pub struct StartError(pub String);
+pub enum StartError {
+    /// A failure, as a message for the operator that includes the remedy.
+    #[error("{0}")]
+    Failed(String),
+    /// The node's quorum member has stopped during the startup.
+    #[error(transparent)]
+    Expelled(MemberError),
+}
 
 impl StartError {
     pub(super) fn io(context: impl std::fmt::Display) -> impl FnOnce(io::Error) -> StartError {
-        move |error| StartError(format!("{context}: {error}"))
+        move |error| StartError::Failed(format!("{context}: {error}"))
     }
 
     /// Like [`StartError::io`] for an operation on `path`. `failure` is a whole clause that names the operation.
     pub(super) fn io_at(failure: &str, path: &Path) -> impl FnOnce(io::Error) -> StartError {
-        move |error| StartError(format!("{failure} {}: {error}", path.display()))
+        move |error| StartError::Failed(format!("{failure} {}: {error}", path.display()))
     }
 
     fn with_remedy(self, remedy: &str) -> StartError {
-        StartError(format!("{}; {remedy}", self.0))
+        StartError::Failed(format!("{self}; {remedy}"))
     }
 }
 
@@ -297,7 +304,8 @@ async fn start_core(io: Io, mailbox: Mailbox<Message>, config: Arc<NodeConfig>) 
         memory_budget: MemoryBudget::new(config.core_memory_bytes()),
         failure: DiskFailure::default(),
         member: RefCell::default(),
-        expelled: DiskFailure::default(),
+        expelled: RefCell::default(),
+        expelled_notify: Notify::default(),
     };
     let core = Core(Rc::new(state));
     if io.core() == config.shards {

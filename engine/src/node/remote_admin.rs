@@ -294,8 +294,7 @@ impl RemoteAdmin {
             Progress::load(&self.client, &image.instance_id).await
         };
         let checked = checked.await;
-        // The last backup may be older than the start or the end of a restore.
-        failures.retain(|reason| !reason.contains(UNFINISHED_RESTORE));
+        // The last attempt at a backup may be older than the start or the end of a restore.
         if checked.as_ref().is_ok_and(Progress::is_unfinished) {
             failures.push(UNFINISHED_RESTORE.to_owned());
         }

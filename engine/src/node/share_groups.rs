@@ -4,8 +4,9 @@
 //! creates the state, and the group coordinator records the result. After a crash at any step, the next heartbeat
 //! resumes the process.
 //!
-//! The start offset follows from the group's [baseline](engine_coordinator::coordinator::group::baselines), so a repetition chooses
-//! the same one. Only `earliest` and `by_duration` are left to the partition leader, which stores its choice.
+//! The start offset follows from the group's [baseline](engine_coordinator::coordinator::group::baselines), so a
+//! repetition chooses the same one. Only `earliest` and `by_duration` are left to the partition leader, which stores
+//! its choice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

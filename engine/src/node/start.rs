@@ -83,7 +83,7 @@ impl Core {
         let emptied = meta_properties::emptied_dirs(io, &config.data_dirs).await;
         for dir in emptied.iter().filter(|_| !config.accept_loss) {
             if io.read_dir(dir).await.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
-                return Err(StartError(format!(
+                return Err(StartError::Failed(format!(
                     "the data directory {} does not exist, but this broker has used it before. Mount its disk. If the \
                      disk was replaced, create the empty directory, and the broker copies its replicas again",
                     dir.display()
@@ -135,7 +135,7 @@ impl Core {
         config.log_dirs()?;
         if let Some(limit) = config.max_disk {
             let has_run = self.has_journals().await;
-            limit.check(config.all_journal_bytes(), config.all_reserve_bytes(), has_run).map_err(StartError)?;
+            limit.check(config.all_journal_bytes(), config.all_reserve_bytes(), has_run).map_err(StartError::Failed)?;
         }
         let emptied = self.find_emptied_dir().await?;
         let cluster_id = meta_properties::chosen_cluster_id(io, config).await?;

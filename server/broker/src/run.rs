@@ -16,7 +16,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use engine::node::group_lag::LagMonitor;
-use engine::node::{Core, Message};
+use engine::node::{Core, Message, StartError};
+use engine_control::quorum::member::MemberError;
 use engine_metadata::metadata::brokers::{Endpoint, EndpointType};
 use engine_runtime::io::mailbox::Mailbox;
 use engine_runtime::io::{Class, Io, LocalFuture};
@@ -38,7 +39,7 @@ const LONGEST_RUN_HEARTBEATS: usize = 60;
 pub enum FatalError {
     /// The engine cannot start, because of a problem with its directories, disk or metadata.
     #[error(transparent)]
-    Start(#[from] engine::node::StartError),
+    Start(#[from] StartError),
     /// A listener cannot be bound, or its security setup failed.
     #[error("{0}")]
     Listen(String),
@@ -49,8 +50,8 @@ pub enum FatalError {
     #[error("this broker cannot be registered with the controller: {0}")]
     Register(String),
     /// The node can no longer be a member of its cluster.
-    #[error("{0}")]
-    Expelled(String),
+    #[error(transparent)]
+    Expelled(MemberError),
     /// The shutdown was not clean; the cause has been logged. All acknowledged records are durable.
     #[error(
         "the node stopped, but not cleanly. No acknowledged records are lost: those not yet in segment files are \
@@ -61,6 +62,17 @@ pub enum FatalError {
     /// start.
     #[error("the disk has failed ({0}); no further writes were acknowledged. Check the device, then restart the node")]
     Disk(String),
+}
+
+impl FatalError {
+    /// True if the node stops because it was decommissioned, which is no failure.
+    pub fn is_decommissioned(&self) -> bool {
+        matches!(
+            self,
+            FatalError::Expelled(MemberError::Decommissioned)
+                | FatalError::Start(StartError::Expelled(MemberError::Decommissioned))
+        )
+    }
 }
 
 /// Runs the node on the core of `io` until it has shut down cleanly after SIGTERM or SIGINT. Core 0 returns first, the

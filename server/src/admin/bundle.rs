@@ -133,9 +133,7 @@ impl AdminClient {
     pub(crate) fn diagnostics(&self, broker: i32, request: DiagnosticsRequest) -> AdminResult<String> {
         self.read_json(Target::Broker(broker), ApiKey::CorelogDiagnostics, &request).map_err(|error| match error.kind {
             // Other reads need only Describe.
-            ErrorKind::Denied => {
-                AdminError { message: String::new(), ..error }.with_missing_acl(ApiKey::CorelogDiagnostics, None)
-            }
+            ErrorKind::Denied => error.replace_missing_acl(ApiKey::CorelogDiagnostics, None),
             _ => error,
         })
     }

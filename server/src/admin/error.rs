@@ -2,7 +2,7 @@
 
 pub(crate) use credentials::spelling::did_you_mean;
 use serde::{Serialize, Serializer};
-use wire::protocol::{ApiKey, ErrorCode};
+use wire::protocol::{ApiError, ApiKey, ErrorCode};
 
 pub(crate) type AdminResult<T> = Result<T, AdminError>;
 
@@ -47,6 +47,29 @@ pub(crate) struct AdminError {
     pub message: String,
     /// True if a change was sent and its outcome is unknown.
     pub may_have_changed: bool,
+    #[serde(skip)]
+    pub(super) advice: Advice,
+}
+
+/// The advice that the message of an [`AdminError`] already has, and that must not be added again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Advice {
+    None,
+    /// A broker's warning that the change may still take effect.
+    UnknownOutcome,
+    /// The name of the missing ACL.
+    MissingAcl,
+}
+
+impl Advice {
+    /// Decodes the advice in a broker's message. A response has no field for it besides the code and the message.
+    fn from_response(kind: ErrorKind, message: &str) -> Advice {
+        match kind {
+            ErrorKind::Denied if message.starts_with(ApiError::PERMISSION_DENIED) => Advice::MissingAcl,
+            _ if message.contains(ApiError::UNKNOWN_OUTCOME) => Advice::UnknownOutcome,
+            _ => Advice::None,
+        }
+    }
 }
 
 fn code_name<S: Serializer>(code: &Option<ErrorCode>, serializer: S) -> Result<S::Ok, S::Error> {
@@ -62,7 +85,13 @@ impl From<AdminError> for String {
 impl AdminError {
     /// Creates an error. A missing full stop is added to `message`.
     pub(crate) fn new(kind: ErrorKind, message: impl Into<String>) -> AdminError {
-        AdminError { kind, code: None, message: sentence(message.into()), may_have_changed: false }
+        AdminError {
+            kind,
+            code: None,
+            message: sentence(message.into()),
+            may_have_changed: false,
+            advice: Advice::None,
+        }
     }
 
     pub(crate) fn invalid(message: impl Into<String>) -> AdminError {
@@ -72,7 +101,9 @@ impl AdminError {
     /// Creates the error for a broker's error code. Without `message`, the code is described.
     pub(crate) fn from_code(code: ErrorCode, message: Option<&str>) -> AdminError {
         let message = message.filter(|message| !message.is_empty()).map_or_else(|| describe(code), str::to_owned);
-        AdminError { code: Some(code), ..AdminError::new(kind_of(code), message) }
+        let kind = kind_of(code);
+        let advice = Advice::from_response(kind, &message);
+        AdminError { code: Some(code), advice, ..AdminError::new(kind, message) }
     }
 
     /// Appends a sentence, such as a remedy.
@@ -98,7 +129,7 @@ impl AdminError {
 
     /// Marks the outcome of a change as unknown, and says so unless the broker's message does.
     pub(crate) fn with_unknown_outcome(self) -> AdminError {
-        let is_stated = self.may_have_changed || self.message.contains(BROKER_UNKNOWN_OUTCOME);
+        let is_stated = self.may_have_changed || self.advice == Advice::UnknownOutcome;
         let error =
             if is_stated { self } else { self.and("The change may have been made; check before you repeat it") };
         AdminError { may_have_changed: true, ..error }
@@ -106,13 +137,21 @@ impl AdminError {
 
     /// Removes a broker's warning about an unknown outcome from the error of a request that changes nothing.
     pub(super) fn without_unknown_outcome(self) -> AdminError {
-        AdminError { message: self.message.replace(BROKER_UNKNOWN_OUTCOME, "").trim_end().to_owned(), ..self }
+        if self.advice != Advice::UnknownOutcome {
+            return self;
+        }
+        let message = self.message.replace(ApiError::UNKNOWN_OUTCOME, "").trim_end().to_owned();
+        AdminError { message, advice: Advice::None, ..self }
     }
 
     /// Replaces the message of an authorization failure with one that names the missing ACL, unless it has one.
     pub(super) fn with_missing_acl(self, api: ApiKey, name: Option<&str>) -> AdminError {
+        if self.advice == Advice::MissingAcl { self } else { self.replace_missing_acl(api, name) }
+    }
+
+    /// Like [`AdminError::with_missing_acl`], but also replaces a message that names another ACL.
+    pub(super) fn replace_missing_acl(self, api: ApiKey, name: Option<&str>) -> AdminError {
         let (resource, flag) = match self.code {
-            _ if self.message.contains(DENIED) => return self,
             Some(ErrorCode::TopicAuthorizationFailed) => ("topic", "--topic"),
             Some(ErrorCode::GroupAuthorizationFailed) => ("group", "--group"),
             Some(ErrorCode::TransactionalIdAuthorizationFailed) => ("transactional id", "--transactional-id"),
@@ -126,16 +165,12 @@ impl AdminError {
         };
         let (operation, argument) = required_operation(api);
         let message = format!(
-            "{DENIED} this needs {operation} on {resource}. An administrator can allow it with `corelog acl set --user \
-             NAME --operation {argument} {flag}`."
+            "Permission denied: this needs {operation} on {resource}. An administrator can allow it with \
+             `corelog acl set --user NAME --operation {argument} {flag}`."
         );
-        AdminError { message, ..self }
+        AdminError { message, advice: Advice::MissingAcl, ..self }
     }
 }
-
-const DENIED: &str = "Permission denied:";
-/// The sentence that a Corelog broker adds when a request to the controller times out.
-const BROKER_UNKNOWN_OUTCOME: &str = "The change may still take effect.";
 
 fn sentence(mut text: String) -> String {
     text.truncate(text.trim_end().len());
@@ -260,5 +295,22 @@ mod tests {
         let error = error.with_missing_acl(ApiKey::Metadata, None);
         assert_eq!(error.kind, ErrorKind::Denied);
         assert!(error.message.contains("needs Delete on the topic orders"), "{error}");
+    }
+
+    #[test]
+    fn a_name_in_the_message_is_not_taken_for_advice() {
+        let timeout = AdminError::from_code(ErrorCode::RequestTimedOut, None).about(ApiError::UNKNOWN_OUTCOME);
+        assert!(timeout.with_unknown_outcome().message.ends_with("check before you repeat it."));
+        let denial =
+            AdminError::from_code(ErrorCode::GroupAuthorizationFailed, None).about(ApiError::PERMISSION_DENIED);
+        assert!(denial.with_missing_acl(ApiKey::DeleteGroups, None).message.contains("needs Delete on the group"));
+    }
+
+    #[test]
+    fn the_warning_of_a_broker_is_shown_once_and_only_for_a_change() {
+        let message = format!("No controller responded. {}", ApiError::UNKNOWN_OUTCOME);
+        let error = AdminError::from_code(ErrorCode::RequestTimedOut, Some(&message));
+        assert_eq!(error.clone().with_unknown_outcome().message, message);
+        assert_eq!(error.without_unknown_outcome().message, "No controller responded.");
     }
 }

@@ -177,9 +177,7 @@ impl AdminClient {
         }
         patient.read_json(target, API, request).map_err(|error| match error.code {
             // Other reads need only Describe.
-            Some(ErrorCode::ClusterAuthorizationFailed) => {
-                AdminError { message: String::new(), ..error }.with_missing_acl(API, None)
-            }
+            Some(ErrorCode::ClusterAuthorizationFailed) => error.replace_missing_acl(API, None),
             _ => error,
         })
     }

@@ -116,7 +116,8 @@ impl LocalNode {
         Ok(Transport::new(TcpStream::from(OwnedFd::from(own)), None, deadline))
     }
 
-    /// Connects to the inter-node port of broker `id`, and performs the handshake of [`engine_runtime::link::connection`].
+    /// Connects to the inter-node port of broker `id`, and performs the handshake of
+    /// [`engine_runtime::link::connection`].
     fn connect_to_node(&self, id: i32, deadline: Instant) -> AdminResult<Transport> {
         let (node, shared, image) = (&self.config.node, &self.config.shared, self.config.shared.image());
         let failed = |error: io::Error| cannot_connect(&address_of(id), &error);

@@ -64,8 +64,8 @@ pub struct SuspectLogs {
     /// counter could not be read.
     ///
     /// A running broker keeps increasing the counter and reports it to the controller. A restored disk therefore holds
-    /// a lower value than [`NodeInfo::disk_generation`](engine_metadata::metadata::brokers::NodeInfo::disk_generation) in the
-    /// cluster metadata.
+    /// a lower value than [`NodeInfo::disk_generation`](engine_metadata::metadata::brokers::NodeInfo::disk_generation)
+    /// in the cluster metadata.
     pub disk_generation: Option<u64>,
     /// True if the broker starts without some of its journals, and without `--accept-loss`, because other brokers have
     /// the affected partitions. Those brokers may be doing the same, so the controller checks this again.

@@ -147,8 +147,8 @@ pub enum ControllerRequest {
     /// only if the cluster has none yet. The secret is used to derive fake salts for unknown users.
     InitScram {
         /// The secret from which fake SCRAM salts for unknown users are derived, so that a login attempt does not
-        /// reveal whether a user exists. It is stored as [`engine_metadata::metadata::image::MetadataImage::scram_secret`] unless
-        /// the cluster already has one.
+        /// reveal whether a user exists. It is stored as
+        /// [`engine_metadata::metadata::image::MetadataImage::scram_secret`] unless the cluster already has one.
         secret: Secret,
         /// The initial SCRAM user credentials. They are created only if the cluster has none.
         first: Vec<ScramAlteration>,

@@ -89,8 +89,10 @@ impl Forwarder {
         };
         for (_, PendingRequest { request, reply_to, reply, .. }) in self.pending.extract_if(.., is_finished) {
             let timeout_reply = || {
-                let message = "No controller responded; check that a majority of the quorum is running. The change may \
-                     still take effect.";
+                let message = format!(
+                    "No controller responded; check that a majority of the quorum is running. {}",
+                    ApiError::UNKNOWN_OUTCOME
+                );
                 request.rejected(&ApiError::new(ErrorCode::RequestTimedOut, message))
             };
             reply_to.send(reply.map_or_else(timeout_reply, |(_, reply)| reply));

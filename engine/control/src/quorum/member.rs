@@ -59,10 +59,30 @@ const MAX_UNREAD_EVENTS: usize = 10_000;
 /// harmless, since the next heartbeat yields another.
 const MAX_PENDING_LEASES: usize = 16;
 
-/// The reason why the quorum member of a decommissioned node stops. It is no failure, so the process exits with status
-/// 0.
-pub const DECOMMISSIONED: &str = "this node was decommissioned and stops. Disable its service, then delete its data. To \
-                                  use its id again, run `corelog node undrain`";
+/// The reason why a quorum member has stopped, as a message for the operator. The process must then exit.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum MemberError {
+    /// The node has no replicas left. This is no failure, so the process exits with status 0.
+    #[error(
+        "this node was decommissioned and stops. Disable its service, then delete its data. To use its id again, run \
+         `corelog node undrain`"
+    )]
+    Decommissioned,
+    /// The node cannot use its metadata log, or cannot be a member of its cluster.
+    #[error("{0}")]
+    Failed(String),
+}
+
+impl From<io::Error> for MemberError {
+    fn from(error: io::Error) -> MemberError {
+        MemberError::Failed(error.to_string())
+    }
+}
+
+/// Runs a task of the member whose I/O error stops the member.
+async fn stop_on_error(task: impl Future<Output = io::Result<()>>) -> Result<(), MemberError> {
+    Ok(task.await?)
+}
 
 /// Configuration of a quorum member.
 #[derive(Debug, Clone)]
@@ -204,11 +224,11 @@ pub struct Member {
 }
 
 impl Member {
-    /// Runs the quorum member. Returns only on a fatal error.
+    /// Runs the quorum member. Returns only if the member cannot continue.
     ///
     /// # Errors
-    /// A message for the operator. The process must then exit.
-    pub fn run(self: Rc<Member>, io: Io, config: MemberConfig) -> LocalFuture<'static, io::Result<()>> {
+    /// The reason why the member has stopped.
+    pub fn run(self: Rc<Member>, io: Io, config: MemberConfig) -> LocalFuture<'static, Result<(), MemberError>> {
         Box::pin(async move {
             self.is_single_node.set(config.is_single_node());
             let mut log = RaftLog::open(&io, &config.directory).await?;
@@ -246,15 +266,16 @@ impl Member {
                 self.changed.notify();
                 let driver = Driver::new(&self, &io, &config.settings, &peers);
                 if config.is_single_node() {
-                    return or(event_loop.run_alone(log), driver.run()).await;
+                    return Ok(or(event_loop.run_alone(log), driver.run()).await?);
                 }
-                or(event_loop.run(log), or(self.node_heartbeat(&io, &config, &peers), driver.run())).await
+                let heartbeat = self.node_heartbeat(&io, &config, &peers);
+                or(stop_on_error(event_loop.run(log)), or(heartbeat, stop_on_error(driver.run()))).await
             };
             if config.is_single_node() {
                 return participate.await;
             }
-            let too_old = async { Err(io::Error::other(peers.too_old().await)) };
-            or(participate, or(self.forward(&io, &peers), too_old)).await
+            let too_old = async { Err(MemberError::Failed(peers.too_old().await.to_string())) };
+            or(participate, or(stop_on_error(self.forward(&io, &peers)), too_old)).await
         })
     }
 
@@ -550,21 +571,21 @@ impl Member {
 
     /// Task that sends this node's heartbeats to every voter of the metadata quorum. It also resends the broker's
     /// registration request until the metadata shows the broker as registered.
-    async fn node_heartbeat(&self, io: &Io, config: &MemberConfig, peers: &Peers<Message>) -> io::Result<()> {
+    async fn node_heartbeat(&self, io: &Io, config: &MemberConfig, peers: &Peers<Message>) -> Result<(), MemberError> {
         let Joined { sender: Sender { node_id: broker, incarnation, .. }, directory_id, .. } = self.joined().await;
         let mut was_registered = false;
         loop {
             let (seen, image, is_registered) = (self.heartbeat_notify.generation(), self.image(), self.is_registered());
             // A broker registers only once its metadata is current. An older image could miss an undrain.
             if self.registration.borrow().is_some() && image.operations.is_decommissioned(broker) {
-                return Err(io::Error::other(DECOMMISSIONED));
+                return Err(MemberError::Decommissioned);
             }
             if was_registered && !is_registered {
                 let reason = format!(
                     "this process is no longer registered as broker {broker}: another process has taken that \
                          id, or the broker was unregistered"
                 );
-                return Err(io::Error::other(reason));
+                return Err(MemberError::Failed(reason));
             }
             was_registered = is_registered;
             // A node stuck on its disk applies no metadata. Stop sending heartbeats, so that it is fenced and given no

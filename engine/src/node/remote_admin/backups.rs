@@ -12,7 +12,7 @@ use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
 use engine_coordinator::coordinator::{self, CoordinatorKind};
 use engine_runtime::io::YieldBudget;
 use engine_runtime::io::store::{StoreError, StoreErrorKind};
-use engine_runtime::stats::RemoteTask;
+use engine_runtime::stats::{RemoteFailure, RemoteTask};
 use engine_storage::log::PartitionId;
 use engine_storage::remote::backup::{
     self, BrokerDefaults, Contents, Dated, Position, Progress, Rejected, SavedMetadata, SavedOffset, SavedOffsets,
@@ -39,6 +39,27 @@ const REMINDER_INTERVAL: Duration = Duration::from_hours(1);
 /// The reason why a cluster writes no backups between the start and the end of its restore.
 pub(super) const UNFINISHED_RESTORE: &str =
     "the restore has not finished, so this cluster writes no backups; run `corelog remote restore` again";
+
+/// The reason why a backup was not written.
+enum BackupError {
+    UnfinishedRestore,
+    Failed(ApiError),
+}
+
+impl<E: Into<ApiError>> From<E> for BackupError {
+    fn from(error: E) -> BackupError {
+        BackupError::Failed(error.into())
+    }
+}
+
+impl BackupError {
+    fn into_api_error(self) -> ApiError {
+        match self {
+            BackupError::UnfinishedRestore => invalid(UNFINISHED_RESTORE),
+            BackupError::Failed(error) => error,
+        }
+    }
+}
 
 /// The condition under which unchanged contents are saved.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -93,25 +114,24 @@ pub async fn run_backups(core: Core) {
         if !is_ready || error.is_some() || prune_error.is_some() {
             delay = delay.min(MAX_RETRY_DELAY);
         }
-        let is_unfinished = |error: &ApiError| error.message.as_deref() == Some(UNFINISHED_RESTORE);
         match (&error, &last_error) {
-            (Some(error), last) if is_unfinished(error) && !last.as_ref().is_some_and(is_unfinished) => {
-                tracing::warn!("{UNFINISHED_RESTORE}")
-            }
-            (Some(ApiError { message: Some(message), .. }), None) => {
+            (Some(BackupError::UnfinishedRestore), Some(BackupError::UnfinishedRestore)) => {}
+            (Some(BackupError::UnfinishedRestore), _) => tracing::warn!("{UNFINISHED_RESTORE}"),
+            (Some(BackupError::Failed(ApiError { message: Some(message), .. })), None) => {
                 tracing::error!("cannot back up the metadata, group offsets and schemas; will retry. {message}")
             }
             (None, Some(_)) if is_ready => tracing::info!("the backups in the remote store are up to date again"),
             _ => {}
         }
         last_error = if is_ready { error } else { last_error };
-        let store_error = last_error.as_ref().filter(|error| error.error == ErrorCode::KafkaStorageError);
-        let reason = match (store_error.and_then(|error| error.message.as_deref()), prune_error) {
+        let reason = match &last_error {
             // The status checks the owner itself, so it is right at once after a claim or a restore.
             _ if wrong_store_errors() > errors_before => None,
-            _ if last_error.as_ref().is_some_and(is_unfinished) => Some(UNFINISHED_RESTORE.to_owned()),
-            (Some(message), _) => Some(format!("the backups are out of date ({})", message.trim_end_matches('.'))),
-            (None, error) => error.map(|error| format!("old backups remain ({error})")),
+            Some(BackupError::UnfinishedRestore) => Some(RemoteFailure::UnfinishedRestore),
+            Some(BackupError::Failed(ApiError { error: ErrorCode::KafkaStorageError, message: Some(message) })) => {
+                Some(RemoteFailure::Error(format!("the backups are out of date ({})", message.trim_end_matches('.'))))
+            }
+            _ => prune_error.map(|error| RemoteFailure::Error(format!("old backups remain ({error})"))),
         };
         core.io().stats().remote.set_failure(RemoteTask::Backup, reason);
         let until = core.io().now() + delay;
@@ -133,9 +153,12 @@ pub async fn run_backups(core: Core) {
 /// partitions that this broker has not saved, or `None` if the cluster has no coordinators.
 pub(super) async fn save_restored_offsets(core: &Core) -> Result<Option<BTreeSet<i32>>, ApiError> {
     let mut backups = Backups::new(core, true);
-    backups.write_defaults(Rewrite::Never).await?;
-    backups.write_schemas().await?;
-    let unsaved = backups.write_offsets().await?;
+    let write = async {
+        backups.write_defaults(Rewrite::Never).await?;
+        backups.write_schemas().await?;
+        backups.write_offsets().await
+    };
+    let unsaved = write.await.map_err(BackupError::into_api_error)?;
     let image = core.image();
     let Some(topic) = image.topic(CoordinatorKind::Group.topic()) else { return Ok(None) };
     let is_starting = |index: &i32| {
@@ -162,7 +185,7 @@ impl Backups {
 
     /// The metadata comes last, because a restore takes it as a sign that the backup is complete. Once
     /// there is such a sign, offsets that cannot be saved no longer hold the metadata back. Schemas never do.
-    async fn write_all(&mut self) -> Result<(), ApiError> {
+    async fn write_all(&mut self) -> Result<(), BackupError> {
         self.admin.claim().await?;
         let offsets = self.write_offsets().await.map(drop);
         let schemas = self.write_schemas().await;
@@ -189,7 +212,7 @@ impl Backups {
         result
     }
 
-    async fn write_defaults(&mut self, rewrite: Rewrite) -> Result<(), ApiError> {
+    async fn write_defaults(&mut self, rewrite: Rewrite) -> Result<(), BackupError> {
         let image = self.admin.image();
         let core = self.admin.core.clone();
         let directory = format!("{}/{}", backup::brokers_directory(&image.instance_id), core.config().node_id);
@@ -197,7 +220,7 @@ impl Backups {
         self.write(directory, Dated { position: Position::of(&image), contents }, rewrite, false).await
     }
 
-    async fn write_metadata(&mut self, rewrite: Rewrite) -> Result<(), ApiError> {
+    async fn write_metadata(&mut self, rewrite: Rewrite) -> Result<(), BackupError> {
         let image = self.admin.image();
         let core = self.admin.core.clone();
         let directory = backup::metadata_directory(&image.instance_id);
@@ -213,7 +236,7 @@ impl Backups {
     }
 
     /// Returns the coordinator partitions that this broker has not saved, or `None` if the cluster has none.
-    async fn write_offsets(&mut self) -> Result<Option<BTreeSet<i32>>, ApiError> {
+    async fn write_offsets(&mut self) -> Result<Option<BTreeSet<i32>>, BackupError> {
         let image = self.admin.image();
         let own = self.admin.core.config().node_id;
         let is_single_node = self.admin.core.config().cluster.is_none();
@@ -235,7 +258,7 @@ impl Backups {
 
     /// Saves the topic `_schemas`, if this broker leads it and it has changed. A leader that cannot serve it yet
     /// leaves that to a later call.
-    async fn write_schemas(&mut self) -> Result<(), ApiError> {
+    async fn write_schemas(&mut self) -> Result<(), BackupError> {
         let end = schemas::end_if_leader(&self.admin).await.ok().flatten();
         let Some(end) = end.filter(|end| self.schemas_end.as_ref() != Some(end)) else { return Ok(()) };
         let Some(contents) = schemas::collect(&self.admin, &end).await? else { return Ok(()) };
@@ -260,7 +283,7 @@ impl Backups {
         mut backup: Dated<impl Contents>,
         rewrite: Rewrite,
         is_empty: bool,
-    ) -> Result<(), ApiError> {
+    ) -> Result<(), BackupError> {
         let version = Dated { position: backup.position, contents: Checksum::of(&seal(&backup.contents)) };
         let is_current = |(last_rewrite, last): &(Rewrite, Dated<Checksum>)| match rewrite {
             Rewrite::InEpoch(_) => last.contents == version.contents && *last_rewrite == rewrite,
@@ -284,12 +307,12 @@ impl Backups {
     }
 
     /// Adds a backup to `directory`.
-    async fn put(&mut self, directory: &str, sealed: Bytes, is_empty: bool) -> Result<(), ApiError> {
+    async fn put(&mut self, directory: &str, sealed: Bytes, is_empty: bool) -> Result<(), BackupError> {
         let _memory = self.admin.pool.reserve(2 * sealed.len()).await;
         self.admin.check_owner().await?;
         let own = self.admin.image().instance_id.clone();
         if !self.is_for_restore && Progress::load(&self.admin.client, &own).await?.is_unfinished() {
-            return Err(invalid(UNFINISHED_RESTORE));
+            return Err(BackupError::UnfinishedRestore);
         }
         // A failed write may take effect.
         self.written.remove(directory);

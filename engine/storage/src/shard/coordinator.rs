@@ -1,9 +1,9 @@
 //! Runs the group, transaction and share coordinators on one CPU core.
 //!
 //! There is one coordinator for each internal topic partition led here. It is a state machine (see
-//! [`engine_coordinator::coordinator`]), loaded from the partition's log. A single task passes events, such as requests and timer
-//! ticks, to the coordinators and appends the records that they produce. Requests are processed in arrival order,
-//! unless [`admission`] control postpones them. This module does not interpret requests.
+//! [`engine_coordinator::coordinator`]), loaded from the partition's log. A single task passes events, such as requests
+//! and timer ticks, to the coordinators and appends the records that they produce. Requests are processed in arrival
+//! order, unless [`admission`] control postpones them. This module does not interpret requests.
 //!
 //! Invariants:
 //! - A coordinator's records enter its log in the order of the events that produced them. Nothing else is appended

@@ -12,6 +12,12 @@ pub struct ApiError {
 }
 
 impl ApiError {
+    /// The last sentence of a message about a change whose outcome is unknown. Corelog's tools then add no warning of
+    /// their own.
+    pub const UNKNOWN_OUTCOME: &str = "The change may still take effect.";
+    /// The beginning of a message that names the missing ACL. Corelog's tools then show that message unchanged.
+    pub const PERMISSION_DENIED: &str = "Permission denied:";
+
     /// Creates an error with a message.
     pub fn new(error: ErrorCode, message: impl Into<String>) -> ApiError {
         ApiError { error, message: Some(message.into()) }

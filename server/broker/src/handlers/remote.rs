@@ -68,7 +68,7 @@ impl Caller for Client<'_> {
             _ => (Resource::Cluster, "cluster"),
         };
         authorize(self.broker, self.context, operation, resource).map_err(|error| {
-            ApiError::new(error, format!("Permission denied: this needs {operation:?} on the {noun}."))
+            ApiError::new(error, format!("{} this needs {operation:?} on the {noun}.", ApiError::PERMISSION_DENIED))
         })
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 use engine::mirror::api::{DigestRequest, Digests, PartitionStatus, State, TopicStatus};
 use indicatif::ProgressBar;
 use serde::Serialize;
+use wire::protocol::ErrorCode;
 
 use super::comparison::{Comparison, Side, Verdict};
 use super::{Selection, status};
@@ -171,11 +172,10 @@ impl Verifier<'_> {
         Ok(comparison.finish())
     }
 
-    /// A read fails if the log start passes it, or if the source elects a leader. The broker names the error code only
-    /// in its message.
+    /// A read fails if the log start passes it, or if the source elects a leader.
     fn read(&self, request: &DigestRequest) -> AdminResult<Digests> {
         let may_pass = |error: &AdminError| {
-            error.is_source_failure() && (request.offset > 0 || error.message.contains("OFFSET_OUT_OF_RANGE"))
+            error.code == Some(ErrorCode::OffsetOutOfRange) || error.is_source_failure() && request.offset > 0
         };
         for _ in 1..MAX_ATTEMPTS {
             match self.admin.mirror_digests(self.mirror, request) {

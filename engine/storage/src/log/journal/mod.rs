@@ -62,12 +62,7 @@ impl DiskFailure {
             return;
         }
         tracing::error!("fatal error ({message}); this node stops acknowledging writes and will exit");
-        self.set_without_logging(message);
-    }
-
-    /// Like [`DiskFailure::set`], for a reason to stop that is no error.
-    pub fn set_without_logging(&self, message: String) {
-        self.0.borrow_mut().get_or_insert(message);
+        self.0.replace(Some(message));
         self.1.notify();
     }
 

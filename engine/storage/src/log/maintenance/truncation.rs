@@ -10,8 +10,8 @@
 //! from the checkpoint.
 //!
 //! The first dropped run may start with batches that must be kept, totalling less than
-//! [`engine_runtime::limits::CHECKSUM_RANGE_BYTES`]. They are appended again, in the same journal write as the truncation entry.
-//! The log then continues in a new segment.
+//! [`engine_runtime::limits::CHECKSUM_RANGE_BYTES`]. They are appended again, in the same journal write as the
+//! truncation entry. The log then continues in a new segment.
 //!
 //! `engine/model/src/truncation.rs` specifies the rules that make this crash-safe, T1 to T9.
 

@@ -1,4 +1,5 @@
-//! Gets the offsets of a group's new [baselines](engine_coordinator::coordinator::group::baselines) from the partition leaders.
+//! Gets the offsets of a group's new [baselines](engine_coordinator::coordinator::group::baselines) from the partition
+//! leaders.
 //!
 //! The responses to the subscription or commit wait for that. A record that is sent after such a response therefore
 //! lies above the baseline.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use engine_metadata::metadata::remote::RemoteChange;
 use engine_runtime::io::Instant;
 use engine_runtime::io::store::StoreError;
-use engine_runtime::stats::RemoteTask;
+use engine_runtime::stats::{RemoteFailure, RemoteTask};
 use wire::protocol::Uuid;
 
 use super::RemoteTier;
@@ -26,7 +26,7 @@ pub(in crate::shard) async fn run_purges(remote: Rc<RemoteTier>) {
     let mut failures = BTreeMap::<Uuid, (Backoff, StoreError)>::new();
     while !context.is_shutting_down() {
         let reason = failures.values().next().map(|(_, error)| format!("a deleted topic keeps its objects ({error})"));
-        context.io.stats().remote.set_failure(RemoteTask::Purge, reason);
+        context.io.stats().remote.set_failure(RemoteTask::Purge, reason.map(RemoteFailure::Error));
         context.io.sleep(CHECK_INTERVAL).await;
         let image = context.image();
         first_purges.retain(|id, _| image.remote.purges.contains_key(id));

@@ -15,7 +15,7 @@ use std::time::Duration;
 use engine_metadata::metadata::remote::{PointerChange, RemoteChange};
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Class, Instant, YieldBudget};
-use engine_runtime::stats::RemoteTask;
+use engine_runtime::stats::{RemoteFailure, RemoteTask};
 use futures_lite::future::or;
 
 use super::RemoteTier;
@@ -155,7 +155,7 @@ impl Uploader {
             let failed_read = self.remote.reader.lasting_failure().map(|(id, error)| {
                 format!("consumers do not get the evicted records of {} ({error})", self.context.partition_name(id))
             });
-            io.stats().remote.set_failure(RemoteTask::Read, failed_read);
+            io.stats().remote.set_failure(RemoteTask::Read, failed_read.map(RemoteFailure::Error));
             let now_ms = self.context.steady_clock.trusted_now_ms(io);
             let ids: Vec<PartitionId> = self.context.partitions.borrow().keys().copied().collect();
             let (mut lag_bytes, mut bytes, mut oldest_s) = (0, 0, u32::MAX);

@@ -2,25 +2,34 @@
 # The checks that must pass before a merge. Every step always runs, and a step that cannot run fails.
 # Ends with a table of steps and times. Longer checks are in nightly.sh.
 # Needs root, for loop devices and to install Debian packages. The workspace tests run as an ordinary user.
-#   CARGO  cargo command (default: cargo)
+#   scripts/ci.sh           run all steps
+#   scripts/ci.sh STEP...   run the named steps; `scripts` stands for all steps that start the broker's binary
+# Environment (defaults in parentheses):
+#   BINARIES  folder with the binaries `corelog` and `loadgen` for those steps (target/debug)
+#   CARGO     cargo command (cargo)
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 source scripts/lib/steps.sh
 # CI builds a clean checkout once, so incremental state would never be reused.
 export CARGO_INCREMENTAL=0
-# One codegen unit avoids compiling generic code several times.
-export CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 # Without io_uring, the tests that need it would be skipped.
 export REQUIRE_IO_URING=1
+# The scripts use the binaries that the step `test` builds. nightly.sh runs them on the optimized build.
+BINARIES=$(realpath -m "${BINARIES:-${CARGO_TARGET_DIR:-target}/debug}")
+export BROKER=$BINARIES/corelog LOADGEN=$BINARIES/loadgen
 
 step_packages() {
   install_missing python3:python3-venv kcat:kcat javac:default-jdk-headless mvn:maven node:nodejs npm:npm go:golang-go \
     openssl:openssl sslscan:sslscan mkfs.ext4:e2fsprogs losetup:mount setpriv:util-linux
 }
 step_format() { "$CARGO" fmt --all --check; }
-step_test() { RUSTC_WRAPPER=$PWD/scripts/lib/unoptimized-tests.sh test_unprivileged --workspace; }
-step_build() { "$CARGO" build --release --package corelog; }
-step_planted_absent() { scripts/check/planted-absent.sh "${CARGO_TARGET_DIR:-target}/release/corelog"; }
+step_lint_scripts() { scripts/check/lint-scripts.sh; }
+step_test() { test_unprivileged --workspace; }
+LONG_TESTS=(--no-fail-fast -- --ignored --skip manual_)
+step_long_tests() { test_unprivileged --workspace --exclude corelog-simulation --tests "${LONG_TESTS[@]}"; }
+step_long_simulations() { test_unprivileged --workspace --test simulation "${LONG_TESTS[@]}"; }
+# All other steps compile the crates with the features that the tests enable.
+step_check() { "$CARGO" check --workspace; }
 step_clippy() { "$CARGO" clippy --workspace --all-targets -- -D warnings; }
 step_doc() { RUSTDOCFLAGS="-D warnings" "$CARGO" doc --workspace --no-deps --document-private-items; }
 step_quick_models() { scripts/check/models.sh quick; }
@@ -31,11 +40,7 @@ step_epoll() {
   CORELOG_DIRECT_IO=off CYCLES=4 timeout 900 scripts/check/without-io-uring.py scripts/chaos/kill9.sh
 }
 step_bad_disk() { timeout 900 scripts/chaos/bad-disk.sh; }
-# Uses the loadgen binary that the test step has built.
-step_loadgen() {
-  local target=${CARGO_TARGET_DIR:-target}
-  BROKER=$target/release/corelog LOADGEN=$target/debug/loadgen timeout 900 scripts/check/loadgen.sh
-}
+step_loadgen() { timeout 900 scripts/check/loadgen.sh; }
 step_tiered_s3() { timeout 900 scripts/check/tiered-s3.sh; }
 step_scaling() { timeout 900 scripts/chaos/scaling.sh; }
 step_monitoring() { timeout 600 scripts/check/monitoring.sh; }
@@ -44,13 +49,20 @@ step_migration() { timeout 900 scripts/chaos/mirror.sh migration; }
 step_schemas() { timeout 900 scripts/check/schemas.sh; }
 step_interop() { timeout 2100 scripts/interop/run.sh; }
 
-run_steps packages format
-# Neither build keeps all CPUs busy, and many tests wait, so the release build takes the idle time.
-run_steps_in_background build
-run_steps test
-wait
-run_steps planted-absent flush-count loadgen
-# The remaining client tests mostly wait, so the CPU-bound steps run at the same time.
-run_steps_in_background clippy doc quick-models
-run_steps epoll bad-disk tiered-s3 scaling monitoring console migration schemas interop
+# These steps measure the broker, so they have the machine to themselves.
+QUIET_SCRIPTS=(flush-count loadgen)
+OTHER_SCRIPTS=(epoll bad-disk tiered-s3 scaling monitoring console migration schemas interop)
+
+for name in "$@"; do
+  [[ $name == scripts || $(type -t "step_${name//-/_}") == function ]] || { echo "unknown step '$name'" >&2; exit 2; }
+done
+for name in "$@"; do
+  if [ "$name" = scripts ]; then run_steps "${QUIET_SCRIPTS[@]}" "${OTHER_SCRIPTS[@]}"; else run_steps "$name"; fi
+done
+if [ $# = 0 ]; then
+  run_steps packages format lint-scripts test long-tests "${QUIET_SCRIPTS[@]}"
+  # The remaining client tests mostly wait, so the CPU-bound steps run at the same time.
+  run_steps_in_background long-simulations clippy doc check quick-models
+  run_steps "${OTHER_SCRIPTS[@]}"
+fi
 report

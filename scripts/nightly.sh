@@ -21,12 +21,12 @@ cd "$(dirname "$0")/.." || exit 1
 ROOT=$PWD
 source scripts/lib/steps.sh
 source scripts/lib/conda.sh
-export CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_CODEGEN_UNITS=1 REQUIRE_IO_URING=1
+export CARGO_INCREMENTAL=0 CARGO_PROFILE_SIM_CODEGEN_UNITS=1 REQUIRE_IO_URING=1
 
-ALL_STEPS=(deny advisories models planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds combined-seeds
-  mirror-seeds schema-seeds large-failover requests http-requests http-api fuzz faults kill9 kill-streams flink
-  burrow mirror rolling power-cut large-machines old-kernel aarch64 many-cpus no-io-uring epoll log-cleanup cli explain
-  avro-compatibility workflows deploy soak)
+ALL_STEPS=(deny advisories models strict-tests optimized planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds
+  combined-seeds mirror-seeds schema-seeds large-failover requests http-requests http-api fuzz faults kill9 kill-streams
+  flink burrow mirror rolling power-cut large-machines old-kernel aarch64 many-cpus no-io-uring epoll log-cleanup cli
+  explain avro-compatibility workflows deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -34,11 +34,14 @@ cargo_deny() {
   command -v cargo-deny >/dev/null || "$CARGO" install --locked --quiet --debug cargo-deny
   "$CARGO" deny check --hide-inclusion-graph "$@"
 }
-# Like `cargo test`, but fails if the filter matches no test.
+# cargo_test CARGO_ARGUMENT... -- FILTER...: runs the matching tests of both tiers in the profile `sim`, and fails if
+# there are none. A workload is run once, by its short test with the count in SEEDS.
 cargo_test() {
-  "$CARGO" test --no-fail-fast "$@" | tee "$STEP_DIR/test.log"
+  "$CARGO" test --profile sim --workspace --no-fail-fast "$@" --include-ignored --skip ci_seeds:: |
+    tee "$STEP_DIR/test.log"
   grep -q '^running [1-9]' "$STEP_DIR/test.log" || { echo "no test matches: $*"; return 1; }
 }
+test_both_tiers() { test_unprivileged --profile sim --workspace --no-fail-fast -- --include-ignored --skip manual_; }
 # Installs the tools that power-cut.py needs, and sets PYTHON and BROKER.
 prepare_emulator() {
   install_missing qemu-system-x86_64:qemu-system-x86 gcc:gcc strip:binutils cpio:cpio depmod:kmod \
@@ -63,25 +66,34 @@ step_workflows() {
   actionlint
 }
 step_models() { scripts/check/models.sh; }
-step_planted_bugs() { cargo_test --workspace --features corelog/planted planted; }
-step_node_seeds() { SEEDS=${NODE_SEEDS:-1000} cargo_test --workspace --test simulation node_seeds::; }
-step_log_seeds() { SEEDS=130 cargo_test --package corelog-engine --test integration logs_match_reference_model; }
-step_uneven_seeds() { SEEDS=16 cargo_test --workspace --test simulation uneven::; }
-step_cluster_seeds() { SEEDS=${CLUSTER_SEEDS:-100} cargo_test --workspace --test simulation cluster_seeds::; }
+# In an optimized build, the limits on CPU time and stack size are not scaled.
+step_strict_tests() { test_both_tiers; }
+# The script steps of ci.sh, on the release build.
+step_optimized() {
+  build_release
+  local binaries=${CARGO_TARGET_DIR:-target}/release
+  scripts/check/planted-absent.sh "$binaries/corelog"
+  BINARIES=$binaries scripts/ci.sh packages scripts
+}
+step_planted_bugs() { cargo_test --features planted -- planted; }
+step_node_seeds() { SEEDS=${NODE_SEEDS:-1000} cargo_test --test simulation -- node_seeds::; }
+step_log_seeds() { SEEDS=130 cargo_test --test integration -- logs_match_reference_model; }
+step_uneven_seeds() { SEEDS=16 cargo_test --test simulation -- uneven::; }
+step_cluster_seeds() { SEEDS=${CLUSTER_SEEDS:-100} cargo_test --test simulation -- cluster_seeds::; }
 step_combined_seeds() {
-  SEEDS=${COMBINED_SEEDS:-1000} cargo_test --workspace --test simulation features_work_in_combination
+  SEEDS=${COMBINED_SEEDS:-1000} cargo_test --test simulation -- features_work_in_combination
 }
 step_mirror_seeds() {
-  SEEDS=${MIRROR_SEEDS:-500} cargo_test --workspace --test simulation -- mirror_takes_over random_bytes_in_responses
+  SEEDS=${MIRROR_SEEDS:-500} cargo_test --test simulation -- mirror_takes_over random_bytes_in_responses
 }
-step_schema_seeds() { SEEDS=${SCHEMA_SEEDS:-300} cargo_test --workspace --test simulation registries_never_give; }
-step_large_failover() { cargo_test --workspace --test simulation 300_000_partitions -- --ignored; }
+step_schema_seeds() { SEEDS=${SCHEMA_SEEDS:-300} cargo_test --test simulation -- registries_never_give; }
+step_large_failover() { cargo_test --test simulation -- 300_000_partitions; }
 step_http_requests() {
   REQUESTS=${HTTP_REQUESTS:-10000} SEED=${SEED:-$RANDOM} \
-    cargo_test --package corelog --test process generated_http_requests
+    cargo_test --test process -- generated_http_requests
 }
 step_http_api() { build_release; scripts/check/http-api.sh; }
-step_requests() { REQUESTS=${REQUESTS:-100000} cargo_test --package corelog --test process generated_requests; }
+step_requests() { REQUESTS=${REQUESTS:-100000} cargo_test --test process -- generated_requests; }
 step_fuzz() { install_missing c++:g++; scripts/check/fuzz.sh check; scripts/check/fuzz.sh "${FUZZ_SECONDS:-600}"; }
 step_faults() {
   install_missing mkfs.ext4:e2fsprogs losetup:mount
@@ -142,11 +154,11 @@ step_aarch64() {
 step_many_cpus() {
   install_missing cc:gcc setpriv:util-linux
   cc -shared -fPIC scripts/check/many-cpus.c -o "$STEP_DIR/many-cpus.so"
-  CPUS=16 RUST_TEST_THREADS=16 TEST_PRELOAD=$STEP_DIR/many-cpus.so test_unprivileged --workspace --no-fail-fast
+  CPUS=16 RUST_TEST_THREADS=16 TEST_PRELOAD=$STEP_DIR/many-cpus.so test_both_tiers
 }
 step_no_io_uring() {
   unset REQUIRE_IO_URING
-  TEST_WRAPPER=scripts/check/without-io-uring.py test_unprivileged --workspace --no-fail-fast
+  TEST_WRAPPER=scripts/check/without-io-uring.py test_both_tiers
 }
 step_epoll() {
   build_release

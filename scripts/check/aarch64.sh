@@ -15,10 +15,12 @@ export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="qemu-aarch64 -cpu neoverse
 # Some tests limit the CPU time of a task.
 export CPU_SLOWDOWN=20
 
-cargo test --target "$TRIPLE" --workspace --test simulation -- "${1:-wire::}" | tee "$WORK/test.log"
+BUILD=(--profile sim --target "$TRIPLE" --workspace --test simulation)
+cargo build "${BUILD[@]}" --bin corelog
+cargo test "${BUILD[@]}" -- --include-ignored "${1:-wire::}" | tee "$WORK/test.log"
 grep -q '^running [1-9]' "$WORK/test.log" || fail "no test matches"
 
-BROKER=$WORK/$TRIPLE/debug/corelog
+BROKER=$WORK/$TRIPLE/sim/corelog
 FUNCTION=$(aarch64-linux-gnu-nm "$BROKER" | grep -o '\S*6crc32c10hw_aarch646crc32c17h\S*') ||
   fail "the broker has no hardware CRC function"
 grep -qw crc32cx <(aarch64-linux-gnu-objdump --disassemble="$FUNCTION" "$BROKER") ||

@@ -9,22 +9,34 @@ STEP_DIR=$(mktemp -d) || exit 1
 STEPS=()
 trap 'rm -rf "$STEP_DIR"' EXIT
 
+# Prints the CPU seconds that the finished children of this shell have used. `times` must not run in a subshell.
+print_children_cpu_seconds() {
+  times >"$STEP_DIR/times.$BASHPID"
+  awk -F '[ms ]' 'NR == 2 { printf "%d\n", 60 * ($1 + $4) + $2 + $5 }' "$STEP_DIR/times.$BASHPID"
+}
+
 # run_steps NAME...: runs the steps in order and records each result.
 run_steps() {
-  local name start status result
+  local name start status result cpu
   for name in "$@"; do
     STEPS+=("$name")
     echo "=== $name"
     start=$SECONDS
-    (set -e; "step_${name//-/_}")
+    (
+      (set -e; "step_${name//-/_}")
+      status=$?
+      print_children_cpu_seconds >"$STEP_DIR/$name.cpu"
+      exit "$status"
+    )
     status=$?
+    read -r cpu <"$STEP_DIR/$name.cpu"
     case $status in
       0) result=passed ;;
       77) result="FAILED (cannot run on this machine)" ;;
       124) result="FAILED (timed out)" ;;
       *) result="FAILED (status $status)" ;;
     esac
-    echo "$((SECONDS - start)) $result" >"$STEP_DIR/$name"
+    echo "$((SECONDS - start)) $cpu $result" >"$STEP_DIR/$name"
     echo "=== $name: $result after $((SECONDS - start)) s"
   done
 }
@@ -37,24 +49,33 @@ run_steps_in_background() {
 
 # Waits for the background steps and prints a table of all steps. Succeeds only if every step passed.
 report() {
-  local name seconds result failed=0
+  local name seconds cpu result failed=0
   wait
   [ ! -f "$STEP_DIR/background.log" ] || cat "$STEP_DIR/background.log"
-  printf '\n%-16s %8s  %s\n' step seconds result
+  printf '\n%-16s %8s %12s  %s\n' step seconds 'CPU seconds' result
   for name in "${STEPS[@]}"; do
-    seconds=- result="FAILED (did not finish)"
-    [ ! -f "$STEP_DIR/$name" ] || read -r seconds result <"$STEP_DIR/$name"
+    seconds=- cpu=- result="FAILED (did not finish)"
+    [ ! -f "$STEP_DIR/$name" ] || read -r seconds cpu result <"$STEP_DIR/$name"
     [ "$result" = passed ] || failed=$((failed + 1))
-    printf '%-16s %8s  %s\n' "$name" "$seconds" "$result"
+    printf '%-16s %8s %12s  %s\n' "$name" "$seconds" "$cpu" "$result"
   done
-  printf '%-16s %8s  %s\n' "total elapsed" "$SECONDS" "$((${#STEPS[@]} - failed)) passed, $failed failed"
+  printf '%-16s %8s %12s  %s\n' "total elapsed" "$SECONDS" '' "$((${#STEPS[@]} - failed)) passed, $failed failed"
   [ "$failed" = 0 ]
 }
 
 # test_unprivileged ARGUMENT...: `cargo test`, with the test binaries run by an ordinary user under the usual limits.
-# TEST_WRAPPER, if set, is a command that runs cargo.
+# Ends with a table of the CPU time per crate and per test binary. TEST_WRAPPER, if set, is a command that runs cargo.
 test_unprivileged() {
-  ${TEST_WRAPPER:-} "$CARGO" test --config "target.'cfg(unix)'.runner = 'scripts/check/unprivileged.sh'" "$@"
+  local status=0
+  local runner="target.'cfg(unix)'.runner = ['scripts/lib/cpu-time.sh', '$PWD/scripts/check/unprivileged.sh']"
+  local log=$STEP_DIR/cpu-time.$BASHPID
+  : >"$log"
+  CPU_TIME_LOG=$log RUSTC_WRAPPER=$PWD/scripts/lib/cpu-time.sh \
+    ${TEST_WRAPPER:+"$TEST_WRAPPER"} "$CARGO" test --config "$runner" "$@" || status=$?
+  printf '\n%12s  %-14s %s\n' 'CPU seconds' activity package/target
+  awk '{ sum[sprintf("%-14s %s", $3, $4)] += $1 + $2 } END { for (key in sum) printf "%12d  %s\n", sum[key], key }' \
+    "$log" | sort -rn
+  return "$status"
 }
 
 # install_missing COMMAND:PACKAGE...: installs the Debian package of each command that is not on the PATH.

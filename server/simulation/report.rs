@@ -17,8 +17,6 @@ use crate::seed::Outcome;
 /// Describes a seeded workload.
 #[derive(Clone, Copy)]
 pub(crate) struct WorkloadSpec {
-    /// Name of the test function, used in the replay command.
-    pub(crate) test: &'static str,
     /// Runs one seed.
     pub(crate) run_seed: fn(u64) -> Outcome,
     /// Minimum number of acknowledgements for a seed to pass.
@@ -51,6 +49,8 @@ const MAX_PRINTED_VIOLATIONS: usize = 6;
 
 /// Aggregated results of many seeds.
 pub(crate) struct Report {
+    /// Name of the test function, used in the replay command.
+    test: &'static str,
     kind: WorkloadSpec,
     seeds: u64,
     sent: u64,
@@ -63,6 +63,8 @@ pub(crate) struct Report {
     failed: Vec<(u64, Vec<String>)>,
     /// Total virtual time of the passing seeds.
     virtual_time: Duration,
+    /// The sum of the traces of the passing seeds. It is equal in two builds if the seeds have the same histories.
+    trace: u64,
     tally: BTreeMap<&'static str, u64>,
     /// Only the combined workload has features.
     pairs: Option<PairCoverage>,
@@ -85,9 +87,9 @@ pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> &str {
 }
 
 /// Runs all `seeds` on `threads` threads.
-pub(crate) fn run_seeds(kind: WorkloadSpec, seeds: Range<u64>, threads: usize) -> Report {
+pub(crate) fn run_seeds(test: &'static str, kind: WorkloadSpec, seeds: Range<u64>, threads: usize) -> Report {
     let next = AtomicU64::new(seeds.start);
-    let report = Mutex::new(Report::new(kind, seeds.end - seeds.start));
+    let report = Mutex::new(Report::new(test, kind, seeds.end - seeds.start));
     std::thread::scope(|scope| {
         for _ in 0..threads {
             scope.spawn(|| {
@@ -104,8 +106,9 @@ pub(crate) fn run_seeds(kind: WorkloadSpec, seeds: Range<u64>, threads: usize) -
 }
 
 impl Report {
-    fn new(kind: WorkloadSpec, seeds: u64) -> Report {
+    fn new(test: &'static str, kind: WorkloadSpec, seeds: u64) -> Report {
         Report {
+            test,
             kind,
             seeds,
             sent: 0,
@@ -117,8 +120,9 @@ impl Report {
             excused: BTreeMap::new(),
             failed: Vec::new(),
             virtual_time: Duration::ZERO,
+            trace: 0,
             tally: BTreeMap::new(),
-            pairs: (kind.test == crate::COMBINED.test).then(PairCoverage::default),
+            pairs: (test == "features_work_in_combination").then(PairCoverage::default),
         }
     }
 
@@ -131,6 +135,7 @@ impl Report {
                 self.crashes += outcome.crashes;
                 self.starts += outcome.starts;
                 self.virtual_time += outcome.virtual_time;
+                self.trace = self.trace.wrapping_add(outcome.trace);
                 self.coverage.merge(&outcome.coverage);
                 self.pairs.iter_mut().for_each(|pairs| pairs.add(&outcome.tally));
                 for (description, times) in outcome.tally {
@@ -152,7 +157,7 @@ impl Report {
     /// attributed to corruption.
     pub(crate) fn failures(&self) -> Vec<String> {
         let failed = self.failed.iter().map(|(seed, failures)| {
-            let test = self.kind.test;
+            let test = self.test;
             format!("seed {seed}: {} (SEED={seed} cargo test --workspace --test simulation {test})", failures[0])
         });
         let all_classes = self.seeds >= SEEDS_FOR_COVERAGE;
@@ -192,6 +197,7 @@ impl fmt::Display for Report {
         let excused: u64 = self.excused.values().sum();
         let share = excused as f64 * 100.0 / self.acknowledged.max(1) as f64;
         writeln!(f, "lost to injected corruption: {excused} records, {share:.3} %: {:?}", self.excused)?;
+        writeln!(f, "trace: {:016x}", self.trace)?;
         let classes: Vec<_> = self.coverage.iter().map(|(class, times)| format!("{class:?} {times}")).collect();
         write!(f, "faults: {}", classes.join(", "))?;
         self.pairs.iter().try_for_each(|pairs| write!(f, "\nseeds in which two features occurred together:\n{pairs}"))

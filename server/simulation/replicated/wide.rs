@@ -161,7 +161,7 @@ fn failover_takes_several_entries() {
 
 #[test]
 #[ignore = "needs several GiB of memory; scripts/nightly.sh runs it"]
-fn broker_that_leads_300_000_partitions_fails_over() {
+fn manual_broker_that_leads_300_000_partitions_fails_over() {
     fail_over(0, 300_000);
 }
 

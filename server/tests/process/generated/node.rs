@@ -20,7 +20,7 @@ const MAX_UNCHARGED_AT_REST: i64 = 12 << 20;
 /// The same during a request. A coordinator builds one step before it charges the result.
 const MAX_UNCHARGED_AT_PEAK: i64 = 32 << 20;
 /// The CPU time that a task may use without yielding.
-const MAX_POLL_NS: i64 = 1_000_000_000;
+const MAX_POLL: Duration = Duration::from_secs(1);
 /// The bytes that one request may write, besides copies of itself and snapshots of the state.
 const MAX_WRITTEN_BYTES: i64 = 16 << 20;
 
@@ -88,7 +88,7 @@ impl Node {
         let measured = [
             ("uncharged bytes at rest", self.uncharged_at_rest(&costs), MAX_UNCHARGED_AT_REST),
             ("uncharged bytes at the peak", costs["MaxUnchargedBytes"] - self.base_bytes, MAX_UNCHARGED_AT_PEAK),
-            ("CPU nanoseconds without a yield", costs["MaxPollNs"], MAX_POLL_NS),
+            ("CPU nanoseconds without a yield", costs["MaxPollNs"], testkit::cpu_limit(MAX_POLL).as_nanos() as i64),
             ("bytes written", written, MAX_WRITTEN_BYTES + explained),
             ("peak resident bytes", peak_kib << 10, MEMORY_BYTES),
             ("charged bytes", charged, MEMORY_BYTES),

@@ -766,7 +766,7 @@ fn blocks_hold_flushed_or_later_value_after_power_loss() {
 /// Throughput of the executor and the disk; run by hand: `--ignored --nocapture`.
 #[test]
 #[ignore = "benchmark; run manually"]
-fn throughput() {
+fn manual_throughput() {
     let world = World::new(1, Faults::swarm(1, false));
     let node = world.add_node();
     world.start(node, 4, |io| async move {

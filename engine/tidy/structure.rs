@@ -272,7 +272,7 @@ fn methods_by_module(name: &str) -> BTreeMap<String, usize> {
 
 #[test]
 fn central_types_stay_small() {
-    let limits = [("Shard", 12, 150), ("ShardContext", 1, 10), ("LogStore", 1, 5), ("Log", 12, 120)];
+    let limits = [("Shard", 7, 90), ("ShardContext", 1, 10), ("LogStore", 1, 5), ("Log", 12, 120)];
     for (name, max_files, max_methods) in limits {
         let counts = methods_by_module(name);
         let files = counts.len();
@@ -294,13 +294,29 @@ fn services_do_not_take_a_shard() {
     for (module, code) in modules("engine/storage/src/shard") {
         let Some(folder) = module.first() else { continue };
         let path = format!("shard::{}", module.join("::"));
-        let is_allowed =
-            ["apply", "produce", "replicas"].contains(&folder.as_str()) && implementers.contains_key(&path);
+        let is_allowed = ["apply", "produce"].contains(&folder.as_str()) && implementers.contains_key(&path);
         if !is_allowed && has_identifier(&code, "Shard") {
             wrong.push(path);
         }
     }
     assert!(wrong.is_empty(), "these modules name `Shard`; pass a lower service or an upcall instead: {wrong:?}");
+}
+
+/// Replication acts on partitions, so a partition and the state that it embeds must not know that service.
+#[test]
+fn partitions_import_nothing_from_replication() {
+    let modules = modules(STORAGE);
+    let mut wrong = Vec::new();
+    for name in ["partition", "replica_state", "link"] {
+        let root = ["shard", name].map(str::to_owned).to_vec();
+        assert!(modules.contains_key(&root), "found no shard/{name}.rs; update this test if the file was renamed");
+        for (here, code) in modules.iter().filter(|(here, _)| here.starts_with(&root)) {
+            let mut paths = referenced_paths(code, here);
+            paths.retain(|path| path.iter().take(2).eq(["shard", "replicas"]));
+            wrong.extend(paths.iter().map(|path| format!("{} uses {}", here.join("::"), path.join("::"))));
+        }
+    }
+    assert!(wrong.is_empty(), "move the shared state to shard/replica_state.rs:\n{}", wrong.join("\n"));
 }
 
 /// Maps each module to the other modules that it uses.

@@ -366,11 +366,14 @@ impl Core {
 
     /// Task that sends the shard's pending ISR changes to the controller in batches. Runs until the node stops.
     pub(super) async fn send_isr_changes(&self, shard: &Shard) {
+        let replication = shard.replication();
         loop {
-            for changes in shard.next_isr_changes().await.chunks(MAX_ISR_CHANGES_PER_REQUEST) {
+            for changes in replication.next_isr_changes().await.chunks(MAX_ISR_CHANGES_PER_REQUEST) {
                 let reply = self.controller(ControllerRequest::AlterPartitions(changes.to_vec())).await;
                 let Some(ControllerReply::AlterPartitions(results)) = reply else { return };
-                changes.iter().zip(results).for_each(|((id, change), result)| shard.on_isr_change(*id, change, result));
+                for ((id, change), result) in changes.iter().zip(results) {
+                    replication.on_isr_change(*id, change, result);
+                }
             }
         }
     }

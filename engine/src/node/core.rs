@@ -370,13 +370,13 @@ impl Core {
     ///
     /// Always false in single-node mode.
     pub fn is_isolated(&self) -> bool {
-        self.config().cluster.is_some() && self.shard().is_isolated()
+        self.config().cluster.is_some() && self.shard().replication().is_isolated()
     }
 
     /// Returns true if other nodes are known to have newer cluster metadata that this node currently cannot obtain.
     /// That happens when the local disk hangs or the controller is unreachable.
     pub fn has_stale_metadata(&self) -> bool {
-        self.config().cluster.is_some() && self.shard().has_stale_metadata()
+        self.config().cluster.is_some() && self.shard().replication().has_stale_metadata()
     }
 
     /// Waits up to `timeout` for an expected change of partition leaders to appear in the metadata.
@@ -388,7 +388,7 @@ impl Core {
         let until = self.io().now() + timeout;
         while self.config().cluster.is_some()
             && self.io().now() < until
-            && self.shard().expects_failover(&self.image(), timeout)
+            && self.shard().replication().expects_failover(&self.image(), timeout)
         {
             self.io().sleep(FAILOVER_POLL_INTERVAL).await;
         }
@@ -673,10 +673,11 @@ impl Core {
             Message::BrokerState(from, token, state) => {
                 self.io().spawn(Class::Foreground, self.clone().change_broker_state(from, token, state));
             }
-            Message::Lease(lease) => self.shard().on_lease(lease.sent, lease.unconfirmed),
-            Message::StaleMetadata => self.shard().mark_image_stale(),
+            Message::Lease(lease) => self.shard().replication().on_lease(lease.sent, lease.unconfirmed),
+            Message::StaleMetadata => self.shard().replication().mark_image_stale(),
             Message::Stream(peer, stream) => {
-                self.io().spawn(Class::Replication, self.shard().serve_leader_link(peer, self.io().adopt(stream)));
+                let serve = self.shard().replication().serve_leader_link(peer, self.io().adopt(stream));
+                self.io().spawn(Class::Replication, serve);
             }
             Message::ReadJournals(..)
             | Message::JournalsRead(_)

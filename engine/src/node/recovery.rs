@@ -25,7 +25,7 @@ use engine_storage::log::journal::{Journal, JournalConfig, JournalStart, lock};
 use engine_storage::log::recovery::checkpoint::{self, Checkpoint};
 use engine_storage::log::recovery::{self, JournalScan, RecoveredJournal};
 use engine_storage::log::{Log, PartitionId};
-use engine_storage::shard::replicas::Cluster;
+use engine_storage::shard::replicas::ReplicationStart;
 use engine_storage::shard::storage::JournalDisk;
 use engine_storage::shard::storage::data_dirs::DataDirs;
 use engine_storage::shard::storage::hung_disks::HungDisks;
@@ -203,8 +203,8 @@ impl Core {
         let data_dirs = DataDirs::new(&data_dirs, config.active_dirs(), io.core());
         data_dirs.refresh_free_space(io).await;
         let journal_disk = self.journal_disk().await;
-        let cluster = match start.sender.zip(config.cluster.as_ref()) {
-            Some((own, cluster)) => Some(Cluster::new(io, own, cluster.trust.clone(), &config.settings, hung_disks)),
+        let replication = match start.sender.zip(config.cluster.as_ref()) {
+            Some((own, cluster)) => Some(ReplicationStart { own, trust: cluster.trust.clone(), hung_disks }),
             None => {
                 io.spawn(Class::Background, hung_disks.log_changes());
                 None
@@ -219,7 +219,7 @@ impl Core {
             trash: start.trash,
             settings: config.settings.clone(),
             image: start.image.clone(),
-            cluster,
+            replication,
             published: self.0.published.clone(),
             number: (io.core(), config.shards),
             journal: journal.clone(),

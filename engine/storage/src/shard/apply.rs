@@ -1,7 +1,5 @@
 //! Applies metadata images to a shard: creates, reconfigures and removes partitions to match each image.
 
-use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
 use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -11,8 +9,7 @@ use engine_metadata::metadata::configs::effective::TopicConfigResolver;
 use engine_metadata::metadata::configs::topic_configs::TopicConfig;
 use engine_metadata::metadata::image::Topic;
 use engine_metadata::metadata::partitions::NO_EPOCH;
-use engine_metadata::metadata::{MetadataDelta, MetadataImage, NewImage};
-use engine_runtime::io::local::Notify;
+use engine_metadata::metadata::{MetadataDelta, MetadataImage};
 use engine_runtime::io::{Class, YieldBudget};
 use engine_runtime::limits::{PARTITION_BYTES, PARTITION_RECORD_BYTES, TOPIC_NAME_COPIES};
 use wire::protocol::{ErrorCode, Uuid};
@@ -20,31 +17,12 @@ use wire::protocol::{ErrorCode, Uuid};
 use super::Shard;
 use super::message::Reply;
 use super::partition::Partition;
-use super::reply::ReplyTo;
 use super::storage::data_dirs::DirAssignment;
 use super::tiering::remote_range;
 use crate::log::partition::SharedLog;
 use crate::log::partition::directory::fallback_name;
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::log::{Log, PartitionId};
-
-/// FIFO queue of metadata images waiting to be applied.
-#[derive(Default)]
-pub(super) struct ApplyQueue {
-    pub(super) images: RefCell<VecDeque<(NewImage, ReplyTo)>>,
-    pub(super) notify: Notify,
-    /// True while a metadata image is being applied. During that time some partitions already reflect the new image,
-    /// while the shard still exposes the previous one.
-    is_busy: Cell<bool>,
-}
-
-impl ApplyQueue {
-    /// Waits until the shard is not in the middle of applying a cluster metadata update. All its partitions then match
-    /// its current metadata.
-    pub(super) async fn idle(&self) {
-        self.notify.wait_until(|| (!self.is_busy.get()).then_some(())).await;
-    }
-}
 
 /// Returns true if a single node may lead `log`. A suspended log accepts no records, and its files may yet be restored.
 fn may_lead_alone(log: &Log) -> bool {
@@ -55,10 +33,7 @@ impl Shard {
     /// Task that applies queued metadata images in order. Never returns.
     pub(super) async fn apply_images(self: &Rc<Shard>) {
         loop {
-            let ((image, delta), reply) =
-                self.apply_queue.notify.wait_until(|| self.apply_queue.images.borrow_mut().pop_front()).await;
-            assert!(!self.apply_queue.is_busy.get(), "metadata images must be applied one at a time");
-            self.apply_queue.is_busy.set(true);
+            let ((image, delta), reply) = self.apply_queue.begin_next().await;
             match self.apply(&image, &delta).await {
                 Ok(()) => {
                     self.update_partition_memory(&image);
@@ -67,12 +42,11 @@ impl Shard {
                 Err(error) => self.context.failure.set(format!("disk error while applying a topic change: {error}")),
             }
             // Another task may have created a replication link from the previous image in the meantime.
-            if self.cluster.is_some() && delta.has_brokers {
-                self.retarget_links(&image);
+            if let Some(replication) = self.replication.as_ref().filter(|_| delta.has_brokers) {
+                replication.retarget_links(&image);
             }
             *self.context.image.borrow_mut() = image;
-            self.apply_queue.is_busy.set(false);
-            self.apply_queue.notify.notify();
+            self.apply_queue.finish();
             self.remote.applied.notify();
             reply.send(Reply::Apply);
         }
@@ -85,19 +59,18 @@ impl Shard {
         if !removed.is_empty() {
             self.remove_topics(&removed).await?;
         }
-        if let Some(cluster) = &self.cluster {
+        if let Some(replication) = &self.replication {
             let topics = delta.topics.iter().filter_map(|id| image.topics.get(id));
-            self.removal.wait_for_free_names(topics, cluster.timeouts.lag).await;
+            self.removal.wait_for_free_names(topics, replication.timeouts().lag).await;
         }
         // A replica must know the remote tier before it leads.
         let pointers = delta.pointers.iter().map(|&(topic_id, partition)| PartitionId { topic_id, partition });
         YieldBudget::new(&self.context.io).map(pointers.clone(), |id| self.apply_pointer(image, id)).await;
         let configs = TopicConfigResolver::new(image.broker_values(&self.context.settings));
         let before = self.context.image();
-        // In single-node mode, broker registration does not affect partition roles.
-        let affects_all_roles = self.cluster.is_some() && (delta.has_brokers || delta.has_broker_configs);
-        if affects_all_roles {
-            self.retarget_links(image);
+        let affects_all_roles = delta.has_brokers || delta.has_broker_configs;
+        if let Some(replication) = self.replication.as_ref().filter(|_| affects_all_roles) {
+            replication.retarget_links(image);
         }
         match delta.has_broker_configs && configs.differ_from(&before.broker_values(&self.context.settings)) {
             true => self.apply_topics(image, image.topics.values(), &configs).await,
@@ -105,8 +78,10 @@ impl Shard {
                 self.apply_topics(image, delta.topics.iter().filter_map(|id| image.topics.get(id)), &configs).await
             }
         }
-        if affects_all_roles || self.cluster.is_some() && image.inherits_other_min_isr_than(&before) {
-            self.update_all_roles(image).await;
+        if let Some(replication) = &self.replication
+            && (affects_all_roles || image.inherits_other_min_isr_than(&before))
+        {
+            replication.update_all_roles(image).await;
         }
         let evict = |id| {
             self.check_single_node_tier(image, id);
@@ -136,7 +111,7 @@ impl Shard {
     /// Makes a single node lead a partition whose pointer has changed only once its log continues the remote tier.
     fn check_single_node_tier(self: &Rc<Shard>, image: &MetadataImage, id: PartitionId) {
         let mut partitions = self.context.partitions.borrow_mut();
-        let is_leader = |it: &&mut Partition| self.cluster.is_none() && it.epoch_if_leader().is_some();
+        let is_leader = |it: &&mut Partition| self.replication.is_none() && it.epoch_if_leader().is_some();
         let Some((partition, topic)) = partitions.get_mut(&id).filter(is_leader).zip(image.topics.get(&id.topic_id))
         else {
             return;
@@ -146,6 +121,17 @@ impl Shard {
         } else {
             partition.resign();
             self.context.io.spawn(Class::Background, self.clone().resume_single_node(id, partition.log.clone()));
+        }
+    }
+
+    /// Makes a single node lead a partition whose log is behind its remote tier, as after a loss of data (TS16).
+    async fn resume_single_node(self: Rc<Shard>, id: PartitionId, log: SharedLog) {
+        self.log_resetter.resume_from_store(&log).await;
+        let image = self.context.image();
+        if let Some((partition, topic)) =
+            self.context.partitions.borrow_mut().get_mut(&id).zip(image.topics.get(&id.topic_id))
+        {
+            self.lead_if_single_node(partition, topic, id);
         }
     }
 
@@ -164,7 +150,9 @@ impl Shard {
                 if self.context.is_shard_of(state) {
                     self.apply_partition(image, topic, &config, id);
                     self.apply_pointer(image, id);
-                    self.update_role(image, id);
+                    if let Some(replication) = &self.replication {
+                        replication.update_role(image, id);
+                    }
                 }
             }
         }
@@ -197,8 +185,15 @@ impl Shard {
         self.add_partition(image, topic, config, log, assignment);
     }
 
-    pub(super) fn lead_if_single_node(&self, partition: &mut Partition, topic: &Topic, id: PartitionId) {
-        if self.cluster.is_none() && may_lead_alone(&partition.log.borrow()) {
+    /// Returns true if this shard should store a log for the partition. That is the case if this broker is one of the
+    /// partition's replicas and its slot leads to this shard.
+    fn hosts(&self, topic: &Topic, id: PartitionId) -> bool {
+        let state = &topic.partitions[id.partition as usize];
+        self.context.is_shard_of(state) && self.replication.as_ref().is_none_or(|it| it.is_replica(state))
+    }
+
+    fn lead_if_single_node(&self, partition: &mut Partition, topic: &Topic, id: PartitionId) {
+        if self.replication.is_none() && may_lead_alone(&partition.log.borrow()) {
             partition.become_leader(topic.partitions[id.partition as usize].leader_epoch);
             self.sampler.request(partition);
         }
@@ -291,7 +286,7 @@ impl Shard {
         let logs: Vec<(PartitionId, SharedLog)> =
             removed.into_iter().filter_map(|id| self.detach_partition(id)).collect();
         self.store.log_start_advanced.notify();
-        let max_wait = self.cluster.as_ref().map(|cluster| cluster.timeouts.retry);
+        let max_wait = self.replication.as_ref().map(|replication| replication.timeouts().retry);
         self.removal.remove_logs(topics, logs, max_wait).await
     }
 

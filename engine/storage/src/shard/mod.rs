@@ -4,10 +4,11 @@
 //! a connection's batches in the order they were sent. A batch that waits for stable storage does not block later ones.
 //! `crate::node` connects the shards of a broker.
 //!
-//! `Shard` itself runs the produce path and replication. The other work belongs to the services in `storage`,
+//! `Shard` itself runs the produce path. The other work belongs to the services in `replicas`, `storage`,
 //! `maintenance`, `fetch`, `coordinator` and `share_partitions`, whose common state is in `context`.
 
 mod apply;
+mod apply_queue;
 mod clock;
 mod context;
 mod coordinator;
@@ -15,6 +16,7 @@ mod corruption_log;
 pub mod exchange;
 mod fetch;
 mod lag;
+mod link;
 mod maintenance;
 pub mod message;
 mod mirror_role;
@@ -26,6 +28,7 @@ mod produce;
 pub(crate) mod purgatory;
 pub mod rate_limits;
 mod reclaim;
+mod replica_state;
 pub mod replicas;
 pub mod reply;
 mod role;
@@ -44,13 +47,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 
-use apply::ApplyQueue;
+use apply_queue::ApplyQueue;
 use clock::SteadyClock;
 use context::ShardContext;
 use coordinator::Coordinators;
 use coordinator::markers::MarkerSender;
 use engine_coordinator::fetching::FetchSessions;
 use engine_metadata::metadata::image::LocalImage;
+use engine_metadata::metadata::partitions::NO_LEADER;
 use engine_metadata::metadata::{MetadataDelta, MetadataImage, Settings};
 use engine_runtime::io::local::{self, Notify};
 use engine_runtime::io::store::ObjectStore;
@@ -69,6 +73,7 @@ use maintenance::truncation::Truncator;
 use message::{Reply, Request};
 use mirroring::MirrorReports;
 use node_events::{NodeEvents, NodeWarning};
+use partition::Partition;
 use produce::backpressure::Backpressure;
 pub use produce::mirrored::{BatchSummary, MirroredLog, Refusal};
 pub use produce::prevalidation::Prevalidator;
@@ -81,8 +86,10 @@ use produce::validator::Validator;
 use purgatory::{PendingAwait, Purgatory};
 use rate_limits::NodeRateLimiters;
 use reclaim::SpaceReclaimer;
-use replicas::Cluster;
+use replicas::dependencies::Dependencies;
+use replicas::log_reset::LogResetter;
 use replicas::repairs::Repairs;
+use replicas::{Replication, ReplicationStart};
 use reply::ReplyTo;
 use sampling::PartitionSampler;
 use share_partitions::Shares;
@@ -99,7 +106,7 @@ use storage::{JournalDisk, LogStore};
 use tiering::RemoteTier;
 use tiering::uploads::Uploader;
 use transaction_ends::TransactionEnds;
-use upcalls::Upcall;
+use upcalls::{AppendCapacity, ReplicaEvents, RequestRouter, Upcall};
 
 use crate::log::PartitionId;
 use crate::log::journal::reserve::StartupReserve;
@@ -108,11 +115,11 @@ use crate::log::recovery::checkpoint::Checkpoint;
 use crate::log::segment::trash::Trash;
 
 /// Serves the partitions that one CPU core owns. It dispatches requests, applies metadata changes, and handles produce
-/// requests and replication.
+/// requests.
 ///
-/// Other work, such as retention, is done by components called services. Add a new feature as a new service. Each owns
-/// its state and receives its dependencies in its constructor, but never the `Shard` itself. `upcalls` lists the few
-/// calls from services back to the shard.
+/// Other work, such as replication, is done by components called services. Add a new feature as a new service. Each
+/// owns its state and receives its dependencies in its constructor, but never the `Shard` itself. `upcalls` lists the
+/// few calls from services back to the shard.
 pub struct Shard {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
@@ -120,8 +127,6 @@ pub struct Shard {
     /// The location of each partition's directory, as found at startup. A partition needs no entry if its location is
     /// implied: the broker has only one data directory, and the name is the usual `<topic>-<partition>`.
     found_dirs: RefCell<BTreeMap<PartitionId, FoundDir>>,
-    /// Replication state. `None` in single-node mode.
-    cluster: Option<Cluster>,
     /// Requests to other shards.
     outgoing: OutgoingRequests,
     backpressure: Backpressure,
@@ -134,7 +139,7 @@ pub struct Shard {
     exchange: Rc<Exchange>,
     commit_timeouts: CommitTimeouts,
     purgatory: Rc<Purgatory>,
-    apply_queue: ApplyQueue,
+    apply_queue: Rc<ApplyQueue>,
     /// Memory reserved for the fixed overhead of each partition.
     partition_memory: RefCell<Reservation>,
     /// The fetch sessions that this core's connections have created.
@@ -168,8 +173,8 @@ pub struct Shard {
     scrubber: Rc<Scrubber>,
     /// Moves partitions between data directories.
     pub moves: Rc<Moves>,
-    truncator: Truncator,
-    stats: ProduceStats,
+    truncator: Rc<Truncator>,
+    stats: Rc<ProduceStats>,
     /// Reports changed partitions to the metrics.
     pub sampler: Rc<PartitionSampler>,
     validator: Rc<Validator>,
@@ -177,6 +182,9 @@ pub struct Shard {
     pub prevalidator: Rc<Prevalidator>,
     /// The progress of the mirrored partitions.
     pub mirror_reports: MirrorReports,
+    log_resetter: Rc<LogResetter>,
+    /// `None` in single-node mode.
+    replication: Option<Replication>,
 }
 
 /// The cluster metadata that a core shows to its clients: the latest version that every shard has applied.
@@ -211,8 +219,8 @@ pub struct ShardStart {
     pub settings: Arc<Settings>,
     /// The initial metadata image.
     pub image: Arc<MetadataImage>,
-    /// Replication state. `None` in single-node mode.
-    pub cluster: Option<Cluster>,
+    /// `None` in single-node mode.
+    pub replication: Option<ReplicationStart>,
     /// The cluster metadata that is published to clients: the latest version that every shard has applied.
     pub published: PublishedImage,
     /// This shard's index and the total number of shards.
@@ -264,7 +272,10 @@ impl Shard {
     /// Creates a shard with no partitions. [`Shard::run`] starts its tasks.
     pub fn new(start: ShardStart) -> Rc<Shard> {
         Rc::new_cyclic(|shard: &Weak<Shard>| {
-            Shard::assemble(start, Upcall::new(shard.clone() as _), Upcall::new(shard.clone() as _))
+            let router = Upcall::new(shard.clone() as _);
+            let replicas = Upcall::new(shard.clone() as _);
+            let capacity = Upcall::new(shard.clone() as _);
+            Shard::assemble(start, router, replicas, capacity)
         })
     }
 
@@ -272,8 +283,9 @@ impl Shard {
     /// `Rc` cycle.
     fn assemble(
         start: ShardStart,
-        router: Upcall<dyn upcalls::RequestRouter>,
-        replicas: Upcall<dyn upcalls::ReplicaEvents>,
+        router: Upcall<dyn RequestRouter>,
+        replicas: Upcall<dyn ReplicaEvents>,
+        capacity: Upcall<dyn AppendCapacity>,
     ) -> Shard {
         let context = Rc::new(ShardContext {
             steady_clock: SteadyClock::new(&start.io, start.clock_s),
@@ -285,7 +297,7 @@ impl Shard {
             settings: start.settings,
             number: start.number.0,
             shards: start.number.1,
-            is_clustered: start.cluster.is_some(),
+            is_clustered: start.replication.is_some(),
             image: RefCell::new(start.image),
             partitions: RefCell::default(),
             journal: start.journal,
@@ -334,11 +346,33 @@ impl Shard {
         let compactor = Rc::new(Compactor::new(&context, &store, &health, &housekeeper));
         let scrubber = Rc::new(Scrubber::new(&context, &store, &repairs));
         let moves = Rc::new(Moves::new(&context, &store, &housekeeper, start.max_disk));
-        let truncator = Truncator::new(&context, &store, &housekeeper, &repairs);
-        let stats = ProduceStats::new(&context);
+        let truncator = Rc::new(Truncator::new(&context, &store, &housekeeper, &repairs));
+        let stats = Rc::new(ProduceStats::new(&context));
         let sampler = Rc::new(PartitionSampler::new(&context, &store));
         let validator = Rc::new(Validator::new(&context));
         let prevalidator = Rc::new(Prevalidator::new(&context, &validator, &start.exchange));
+        let apply_queue = Rc::new(ApplyQueue::default());
+        let dependencies = Dependencies {
+            context: &context,
+            store: &store,
+            health: &health,
+            journal_bypass: &journal_bypass,
+            housekeeper: &housekeeper,
+            remote: &remote,
+            fetcher: &fetcher,
+            coordinators: &coordinators,
+            shares: &shares,
+            disk_quota: &disk_quota,
+            compactor: &compactor,
+            truncator: &truncator,
+            stats: &stats,
+            sampler: &sampler,
+            apply_queue: &apply_queue,
+            router: &router,
+            capacity: &capacity,
+        };
+        let log_resetter = Rc::new(LogResetter::new(&dependencies));
+        let replication = start.replication.map(|start| Replication::new(start, &dependencies, &log_resetter));
         context.io.stats().dirs.journal.get_or_init(|| store.journal_disk.dir.clone());
         let slots =
             context.image().broker_values(&context.settings).number("max.incremental.fetch.session.cache.slots");
@@ -349,7 +383,6 @@ impl Shard {
             fetch_sessions: RefCell::new(fetch_sessions),
             published: start.published,
             found_dirs: RefCell::new(start.found_dirs),
-            cluster: start.cluster,
             outgoing: OutgoingRequests::default(),
             backpressure: Backpressure::default(),
             queue: ProduceQueue::default(),
@@ -360,7 +393,7 @@ impl Shard {
             commit_timeouts: CommitTimeouts::new(&context),
             mirror_reports: MirrorReports::new(&context),
             purgatory: Rc::default(),
-            apply_queue: ApplyQueue::default(),
+            apply_queue,
             partition_memory: RefCell::new(context.memory_budget.empty_reservation(Memory::Partitions)),
             context,
             store,
@@ -389,6 +422,8 @@ impl Shard {
             sampler,
             validator,
             prevalidator,
+            log_resetter,
+            replication,
         }
     }
 
@@ -432,11 +467,8 @@ impl Shard {
                 io.spawn(Class::Maintenance, tiering::purge::run_purges(self.remote.clone()));
             }
         }
-        if self.cluster.is_some() {
-            self.init_roles();
-            io.spawn(Class::Replication, self.clone().run_leader_ticks());
-            io.spawn(Class::Replication, self.clone().watch_disks());
-            io.spawn(Class::Foreground, self.clone().watch_lease());
+        if let Some(replication) = &self.replication {
+            replication.start(io);
             io.spawn(Class::Replication, self.repairs.clone().run_repairs());
         }
         let image = self.context.image();
@@ -469,6 +501,24 @@ impl Shard {
             self.outgoing.notify.notify();
         }
         receiver
+    }
+
+    /// Sends a request to the shard that leads a partition, on this or another broker. The receiver yields no reply if
+    /// there is no leader or the connection is lost; the request may still have been executed.
+    pub fn send_to_leader(self: &Rc<Shard>, id: PartitionId, request: Request) -> local::Receiver<Reply> {
+        let (leader, shard) = self.locate_leader(&self.context.image(), id);
+        match self.replication.is_none() || leader == self.context.settings.node_id {
+            true => self.send_request(shard, request),
+            false => self.replication().send_to_broker(leader, id, request),
+        }
+    }
+
+    /// Returns the replication service.
+    ///
+    /// # Panics
+    /// In single-node mode.
+    pub fn replication(&self) -> &Replication {
+        self.replication.as_ref().expect("replication code must not run in single-node mode")
     }
 
     /// Waits until this shard has queued a request for another shard, and dequeues it. Returns the destination shard's
@@ -556,8 +606,7 @@ impl Shard {
             Request::AcquireMoveRate(bytes) => {
                 let context = self.context.clone();
                 io.spawn(Class::Replication, async move {
-                    let rate = || replicas::throttles::move_rate(&context);
-                    context.rate_limiters.received_moves.acquire(&context.io, bytes, rate).await;
+                    replicas::throttles::acquire_move_rate(&context, bytes).await;
                     reply.send(Reply::AcquireFollowerRate)
                 });
             }
@@ -659,10 +708,7 @@ impl Shard {
                     reply.send(Reply::Disk(shard.disk_quota.handle_disk_request(request).await))
                 });
             }
-            Request::Apply(image, delta) => {
-                self.apply_queue.images.borrow_mut().push_back(((image, delta), reply));
-                self.apply_queue.notify.notify();
-            }
+            Request::Apply(image, delta) => self.apply_queue.push((image, delta), reply),
             Request::Publish(image) => {
                 assert!(
                     image.offset <= self.context.image.borrow().offset,
@@ -778,12 +824,14 @@ impl Shard {
         stats.rejects_writes.set(i64::from(self.health.is_full_or_failed() || self.store.data_dirs.are_full()));
         stats.has_disk_failure.set(i64::from(self.context.failure.is_set()));
         stats.is_unready.set(i64::from(
-            !self.health.accepts_appends() || self.store.data_dirs.are_full() || self.has_stale_metadata(),
+            !self.health.accepts_appends()
+                || self.store.data_dirs.are_full()
+                || self.replication.as_ref().is_some_and(Replication::has_stale_metadata),
         ));
     }
 }
 
-impl upcalls::RequestRouter for Shard {
+impl RequestRouter for Shard {
     fn route_to_shard(self: Rc<Self>, shard: usize, request: Request) -> local::Receiver<Reply> {
         Shard::send_request(&self, shard, request)
     }
@@ -793,10 +841,27 @@ impl upcalls::RequestRouter for Shard {
     }
 
     fn route_to_broker(self: Rc<Self>, broker: i32, id: PartitionId, request: Request) -> local::Receiver<Reply> {
-        Shard::send_to_broker(&self, broker, id, request)
+        self.replication().send_to_broker(broker, id, request)
     }
 
     fn locate_leader(&self, image: &MetadataImage, id: PartitionId) -> (i32, usize) {
-        Shard::leader_shard(self, image, id)
+        let Some(state) = image.partition(id.topic_id, id.partition) else { return (NO_LEADER, 0) };
+        let other = image.brokers.get(&state.leader).filter(|broker| broker.id != self.context.settings.node_id);
+        let shards = other.map_or(self.context.shards, |broker| broker.shards as usize);
+        (state.leader, state.shard_on(state.leader, shards))
+    }
+}
+
+impl ReplicaEvents for Shard {
+    fn records_appended(&self, partition: &Partition) {
+        if let Some(replication) = &self.replication {
+            replication.notify_followers(partition);
+        }
+    }
+
+    fn append_failed(&self, id: PartitionId) {
+        if let Some(replication) = &self.replication {
+            replication.report_disk_problem(id);
+        }
     }
 }

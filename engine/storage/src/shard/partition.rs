@@ -31,7 +31,7 @@ use super::message::{
     Verification, VerificationGuard, VerifyTransaction,
 };
 use super::mirror_role::MirrorRole;
-use super::replicas::{Replicated, view};
+use super::replica_state::{Replicated, view};
 use super::role::LeaderState;
 use super::sample::SampleState;
 use super::storage::data_dirs::DirAssignment;

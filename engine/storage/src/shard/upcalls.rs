@@ -1,13 +1,14 @@
 //! Upcalls: callbacks from a component, such as a coordinator, to the shard that owns it. A shard is a CPU core that
 //! serves partitions.
 //!
-//! A shard's code is layered, and calls normally go only downwards. Request routing and replication are in the top
-//! layer, so lower components reach them through the two traits here.
+//! A shard's code is layered, and calls normally go only downwards. Request routing, the produce path and replication
+//! are in the top layers, so lower components reach them through the traits here.
 
 use std::rc::{Rc, Weak};
 
 use engine_metadata::metadata::MetadataImage;
-use engine_runtime::io::local;
+use engine_runtime::io::{Instant, LocalFuture, local};
+use wire::protocol::ErrorCode;
 
 use super::message::{DiskReply, DiskRequest, Reply, Request};
 use super::partition::Partition;
@@ -28,8 +29,8 @@ pub(crate) trait RequestRouter {
     fn locate_leader(&self, image: &MetadataImage, id: PartitionId) -> (i32, usize);
 }
 
-/// Callbacks that tell the replication code that an append succeeded or failed. Used by components that append records
-/// themselves, such as coordinators. They have no effect on a single-node broker.
+/// Callbacks that tell the replication code that an append succeeded or failed. Used by the produce path, and by
+/// components that append records themselves, such as coordinators. They have no effect on a single-node broker.
 pub(crate) trait ReplicaEvents {
     /// Schedules the newly appended records of `partition` for sending to its followers.
     fn records_appended(&self, partition: &Partition);
@@ -39,6 +40,19 @@ pub(crate) trait ReplicaEvents {
     ///
     /// The caller must not hold a `RefCell` borrow of the shard's partition map.
     fn append_failed(&self, id: PartitionId);
+}
+
+/// Lets a follower wait under the backpressure of the produce path, which also fails the queued batches that time out
+/// during the wait.
+pub(crate) trait AppendCapacity {
+    /// Waits until there is enough disk space, journal space and memory to append `size` bytes to partition `id`. Fails
+    /// with `REQUEST_TIMED_OUT` or `KAFKA_STORAGE_ERROR`. Allocates, so call it only after finding a shortage.
+    fn wait_for_append_capacity(
+        self: Rc<Self>,
+        id: PartitionId,
+        size: usize,
+        deadline: Instant,
+    ) -> LocalFuture<'static, Result<(), ErrorCode>>;
 }
 
 /// A reference through which a component of a shard, such as a coordinator, calls back into the shard. `T` is the trait

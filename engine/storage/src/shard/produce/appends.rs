@@ -13,6 +13,7 @@ use crate::shard::Shard;
 use crate::shard::exchange::ProduceBatch;
 use crate::shard::message::Produced;
 use crate::shard::partition::{AppendOutcome, CommitTarget, Partition};
+use crate::shard::upcalls::ReplicaEvents;
 use crate::shard::waiters::Waiter;
 
 impl Shard {
@@ -81,7 +82,7 @@ impl Shard {
         let outcome = partition.append(&self.context.journal, validated, part.guard, batch.expected_end.as_deref());
         if matches!(outcome, AppendOutcome::Appended(..)) {
             partition.data_dir().consume_quota(size);
-            self.notify_followers(partition);
+            self.records_appended(partition);
         }
         match outcome {
             AppendOutcome::Completed(result) => self.exchange.send_result(reply_to, result),
@@ -105,8 +106,8 @@ impl Shard {
     /// Rejects a batch with a retriable error. The partition remembers the rejection, so that the producer's later
     /// batches cannot be appended before the retry.
     pub(super) fn reject_retriable(&self, batch: &ProduceBatch, error: ErrorCode) {
-        if self.cluster.is_some() && matches!(error, ErrorCode::KafkaStorageError | ErrorCode::RequestTimedOut) {
-            self.report_disk_problem(batch.part.id);
+        if matches!(error, ErrorCode::KafkaStorageError | ErrorCode::RequestTimedOut) {
+            self.append_failed(batch.part.id);
         }
         self.send_retriable(batch, error);
     }
@@ -141,7 +142,7 @@ impl Shard {
                 if entry.kind == EntryKind::LogStart {
                     self.store.log_start_advanced.notify();
                     self.housekeeper.wake();
-                    touched.extend(self.cluster.is_some().then_some(entry.id));
+                    touched.extend(self.replication.is_some().then_some(entry.id));
                 }
                 if matches!(entry.kind, EntryKind::LogStart | EntryKind::Truncate) {
                     continue;
@@ -159,7 +160,9 @@ impl Shard {
             touched.dedup();
             for id in touched {
                 if let Some(partition) = partitions.get_mut(&id) {
-                    self.on_replica_durable(partition);
+                    if let Some(replication) = &self.replication {
+                        replication.on_durable(partition);
+                    }
                     partition.on_committed();
                     self.stats.count_durable(id, partition.log.borrow().durable_end_offset());
                     self.coordinators.on_committed(id, partition.committed_end());

@@ -10,7 +10,7 @@ use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_runtime::io::Instant;
+use engine_runtime::io::{Instant, LocalFuture};
 use futures_lite::future::or;
 use wire::protocol::ErrorCode;
 
@@ -18,6 +18,7 @@ use crate::log::PartitionId;
 use crate::shard::Shard;
 use crate::shard::message::{DiskRequest, Request};
 use crate::shard::storage::data_dirs::DirAssignment;
+use crate::shard::upcalls::AppendCapacity;
 
 /// How often queued batches are checked for timeouts while the batch ahead of them waits for disk space or
 /// memory.
@@ -70,10 +71,11 @@ impl Shard {
         deadline: Instant,
     ) -> Result<(), ErrorCode> {
         // An oversized batch always has to wait for its dedicated journal file.
-        let Some(cluster) = self.cluster.as_ref().filter(|_| size <= self.context.max_batch_bytes) else {
+        let Some(replication) = self.replication.as_ref().filter(|_| size <= self.context.max_batch_bytes) else {
             return self.wait_for_capacity(id, size, deadline).await;
         };
-        let (now, lag) = (self.context.io.now(), cluster.timeouts.lag);
+        let now = self.context.io.now();
+        let lag = replication.timeouts().lag;
         let since =
             self.backpressure.starved.get().filter(|(_, last)| now.since(*last) < lag).map_or(now, |(since, _)| since);
         let waited = self.wait_for_capacity(id, size, deadline.min(since + lag)).await;
@@ -85,7 +87,7 @@ impl Shard {
 
     /// Waits until there is enough disk space, write-ahead journal space and memory to append `size` bytes to the
     /// partition. Fails with `REQUEST_TIMED_OUT` or `KAFKA_STORAGE_ERROR`.
-    pub(in crate::shard) async fn wait_for_capacity(
+    async fn wait_for_capacity(
         self: &Rc<Shard>,
         id: PartitionId,
         size: usize,
@@ -201,5 +203,16 @@ impl Shard {
             }
         };
         or(space, or(timeout, or(blocked, expire_others))).await
+    }
+}
+
+impl AppendCapacity for Shard {
+    fn wait_for_append_capacity(
+        self: Rc<Self>,
+        id: PartitionId,
+        size: usize,
+        deadline: Instant,
+    ) -> LocalFuture<'static, Result<(), ErrorCode>> {
+        Box::pin(async move { self.wait_for_capacity(id, size, deadline).await })
     }
 }

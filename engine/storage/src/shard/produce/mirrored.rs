@@ -19,6 +19,7 @@ use crate::shard::Shard;
 use crate::shard::message::Produced;
 use crate::shard::mirroring::Leadership;
 use crate::shard::partition::{CommitTarget, Partition};
+use crate::shard::upcalls::ReplicaEvents;
 use crate::shard::waiters::Waiter;
 
 /// How long one append, deletion or commit may wait.
@@ -191,7 +192,7 @@ impl Shard {
             self.as_leader(at, |partition| self.check_can_append(partition))??;
             let waited = Box::pin(self.wait_as_leader(at.id, size, self.context.io.now() + TIMEOUT)).await;
             if let Err(error) = waited {
-                self.report_disk_problem(at.id);
+                self.append_failed(at.id);
                 return Err(if error == ErrorCode::RequestTimedOut { Refusal::Busy } else { Refusal::Storage });
             }
             if self.context.journal.has_capacity(size) && self.has_disk_quota(at.id, size) {
@@ -223,12 +224,12 @@ impl Shard {
             drop(log);
             partition.sample_state.count_produced(batch.record_count(), size);
             partition.data_dir().consume_quota(size);
-            self.notify_followers(partition);
+            self.records_appended(partition);
             Ok(appended.end_offset)
         };
         let appended = self.as_leader(at, append)?;
         if appended == Err(Refusal::Storage) {
-            self.report_disk_problem(at.id);
+            self.append_failed(at.id);
         }
         appended
     }

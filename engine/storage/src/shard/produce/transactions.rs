@@ -19,6 +19,7 @@ use crate::shard::message::{
 };
 use crate::shard::partition::CommitTarget;
 use crate::shard::reply::ReplyTo;
+use crate::shard::upcalls::ReplicaEvents;
 use crate::shard::waiters::Waiter;
 
 impl Shard {
@@ -67,7 +68,7 @@ impl Shard {
         loop {
             self.context.leads_in(part.id).ok_or(ErrorCode::NotLeaderOrFollower)?;
             if !self.health.accepts_internal_appends() {
-                self.report_disk_problem(part.id);
+                self.append_failed(part.id);
                 return Err(ErrorCode::KafkaStorageError);
             }
             if self.coordinators.is_appending(part.id) {
@@ -79,7 +80,7 @@ impl Shard {
             }
             if !self.housekeeper.wait_for_journal_space(MARKER_SIZE, self.context.io.now() + MARKER_SPACE_TIMEOUT).await
             {
-                self.report_disk_problem(part.id);
+                self.append_failed(part.id);
             }
         }
         let mut partitions = self.context.partitions.borrow_mut();
@@ -88,7 +89,7 @@ impl Shard {
         self.journal_bypass.route(&partition.log, &mut partition.log.borrow_mut(), MARKER_SIZE);
         self.context.transaction_ends.on_marker(part.marker.producer_id);
         let end = partition.append_marker(&self.context.journal, part, self.context.io.wall_clock_ms())?;
-        self.notify_followers(partition);
+        self.records_appended(partition);
         drop(partitions);
         self.coordinators.notify_coordinator_of_marker(part.id, part.marker.producer_id, part.marker.committed);
         Ok(end)

@@ -13,21 +13,28 @@ use futures_lite::future::or;
 use wire::protocol::ErrorCode;
 use wire::record::batch::{BatchView, batches};
 
-use super::links::LeaderLink;
+use super::dependencies::Dependencies;
+use super::local::LocalReplicas;
 use super::log_reset::LogReset;
-use super::view;
+use super::roles::RoleUpdater;
 use crate::log::partition::{SharedLog, replication};
 use crate::log::recovery::append_times::TimeSpan;
 use crate::log::{Log, PartitionId};
-use crate::replication::Step;
 use crate::replication::message::{Append, AppendError, AppendResponse};
-use crate::shard::Shard;
+use crate::replication::{ReplicationTimeouts, Step};
 use crate::shard::context::ShardContext;
+use crate::shard::link::LeaderLink;
 use crate::shard::message::{DiskRequest, Request};
 use crate::shard::partition::Partition;
+use crate::shard::replica_state::view;
+use crate::shard::storage::LogStore;
 use crate::shard::storage::data_dirs::CopyAdmission;
+use crate::shard::storage::disk_errors::DiskHealth;
+use crate::shard::storage::disk_quota::DiskQuota;
 use crate::shard::storage::housekeeping::Housekeeper;
+use crate::shard::storage::journal_bypass::JournalBypass;
 use crate::shard::storage::max_disk::is_incoming;
+use crate::shard::upcalls::{AppendCapacity, RequestRouter, Upcall};
 
 /// The longest wait of a new replica for the next measurement of the disks. It delays the leader's other partitions.
 const COPY_GRANT_TIMEOUT: Duration = Duration::from_millis(100);
@@ -44,11 +51,47 @@ enum NextStep {
     Respond(AppendResponse),
 }
 
-impl Shard {
+/// Appends the batches that leaders send to the logs of this shard's followers.
+pub(super) struct LogReceiver {
+    context: Rc<ShardContext>,
+    store: Rc<LogStore>,
+    health: Rc<DiskHealth>,
+    journal_bypass: Rc<JournalBypass>,
+    housekeeper: Rc<Housekeeper>,
+    disk_quota: Rc<DiskQuota>,
+    router: Upcall<dyn RequestRouter>,
+    capacity: Upcall<dyn AppendCapacity>,
+    timeouts: ReplicationTimeouts,
+    replicas: Rc<LocalReplicas>,
+    roles: Rc<RoleUpdater>,
+}
+
+impl LogReceiver {
+    pub(super) fn new(
+        dependencies: &Dependencies<'_>,
+        timeouts: ReplicationTimeouts,
+        replicas: &Rc<LocalReplicas>,
+        roles: &Rc<RoleUpdater>,
+    ) -> LogReceiver {
+        LogReceiver {
+            context: dependencies.context.clone(),
+            store: dependencies.store.clone(),
+            health: dependencies.health.clone(),
+            journal_bypass: dependencies.journal_bypass.clone(),
+            housekeeper: dependencies.housekeeper.clone(),
+            disk_quota: dependencies.disk_quota.clone(),
+            router: dependencies.router.clone(),
+            capacity: dependencies.capacity.clone(),
+            timeouts,
+            replicas: replicas.clone(),
+            roles: roles.clone(),
+        }
+    }
+
     /// Applies an append from the leader, or responds with the reason for rejecting it. Accepted batches are
     /// acknowledged once they are durable.
     pub(super) async fn handle_append(
-        self: &Rc<Shard>,
+        &self,
         leader_link: &Rc<LeaderLink>,
         id: PartitionId,
         append: &Append,
@@ -58,7 +101,7 @@ impl Shard {
         let bytes: usize = chunks.iter().map(Bytes::len).sum();
         leader_link.stats.received_bytes.add(bytes as u64);
         yield_budget.spend(1 + bytes / BYTES_PER_COST).await;
-        let timeout = self.cluster().timeouts.retry;
+        let timeout = self.timeouts.retry;
         let deadline = self.context.io.coarse_now() + timeout;
         loop {
             match self.try_append(leader_link, id, append, chunks) {
@@ -71,13 +114,13 @@ impl Shard {
                 NextStep::AwaitGrant => {
                     let granted = self.disk_quota.quota_granted();
                     let seen = granted.generation();
-                    drop(self.send_request(0, Request::Disk(DiskRequest::QuotaNeeded)));
+                    drop(self.router.get().route_to_shard(0, Request::Disk(DiskRequest::QuotaNeeded)));
                     or(granted.notified_since(seen), self.context.io.sleep(COPY_GRANT_TIMEOUT)).await;
                 }
                 NextStep::Wait(_) if self.context.io.now() < leader_link.no_wait_until.get() => {
                     return leader_link.response(id, append.rejected(AppendError::NotReady));
                 }
-                NextStep::Wait(size) => match self.wait_for_capacity(id, size, deadline).await {
+                NextStep::Wait(size) => match self.capacity.get().wait_for_append_capacity(id, size, deadline).await {
                     Ok(()) => {}
                     // The disk is only slow. The leader decides whether this follower lags too much.
                     Err(ErrorCode::RequestTimedOut) => leader_link.no_wait_until.set(self.context.io.now() + timeout),
@@ -87,13 +130,7 @@ impl Shard {
         }
     }
 
-    fn try_append(
-        self: &Rc<Shard>,
-        leader_link: &Rc<LeaderLink>,
-        id: PartitionId,
-        append: &Append,
-        chunks: &[Bytes],
-    ) -> NextStep {
+    fn try_append(&self, leader_link: &Rc<LeaderLink>, id: PartitionId, append: &Append, chunks: &[Bytes]) -> NextStep {
         let not_ready = NextStep::Respond(append.rejected(AppendError::NotReady));
         // Recovery would reject a log with such offsets.
         if append.to.max(append.from).max(append.log_start) > MAX_REPLICATED_OFFSET {
@@ -101,9 +138,7 @@ impl Shard {
         }
         let mut partitions = self.context.partitions.borrow_mut();
         let Some(partition) = partitions.get_mut(&id) else { return not_ready };
-        let Some(replicated) =
-            partition.replicated.as_mut().filter(|replicated| replicated.is_assigned && !replicated.is_resetting)
-        else {
+        let Some(replicated) = partition.replicated.as_mut().filter(|replicated| replicated.has_usable_log()) else {
             return not_ready;
         };
         let log = partition.log.borrow();
@@ -113,43 +148,31 @@ impl Shard {
         if planted!(AckPastHole) {
             has_lost_some = log.is_suspended();
         }
-        if replicated.replica.is_unknown_to_leaders() && has_lost_some {
-            if replicated.replica.may_discard_log() {
+        if replicated.replica().is_unknown_to_leaders() && has_lost_some {
+            if replicated.replica().may_discard_log() {
                 let at = log.first_corrupt_offset().unwrap_or(log.log_end_offset());
-                self.spawn_log_reset(id, replicated, LogReset::Truncate(at));
+                self.roles.spawn_log_reset(id, replicated, LogReset::Truncate(at));
             }
             return not_ready;
         }
-        let step = replicated.replica.on_append(leader_link.broker(), append, view(&log));
+        let step = replicated.replica_mut().on_append(leader_link.broker(), append, view(&log));
         drop(log);
-        if replicated.replica.leader() == Some(leader_link.broker()) {
-            (replicated.leader_link, replicated.leader_high_watermark) =
-                (Some(leader_link.clone()), append.high_watermark);
-        }
+        replicated.note_append(leader_link, append.high_watermark);
         let mut start_reset = |reset| {
-            self.spawn_log_reset(id, replicated, reset);
+            self.roles.spawn_log_reset(id, replicated, reset);
             NextStep::Respond(append.rejected(AppendError::NotReady))
         };
         let (next, from) = match step {
             Step::Done => (NextStep::Done, None),
             Step::Respond(response) => (NextStep::Respond(response), None),
             Step::Truncate(at) => (start_reset(LogReset::Truncate(at)), None),
-            Step::Empty(start)
-                if planted!(CommitsUnlistedTransaction)
-                    && !self.context.image().remote.pointer(id.topic_id, id.partition).has_records() =>
-            {
-                (start_reset(LogReset::Empty(start)), None)
-            }
-            Step::Empty(start) if start > 0 => {
-                let (leader, leader_epoch) = (leader_link.broker(), append.leader_epoch);
-                (start_reset(LogReset::FromLeader { leader, leader_epoch, start }), None)
-            }
-            Step::Empty(start) => (start_reset(LogReset::Empty(start)), None),
+            Step::Empty(start) => (start_reset(self.restart_at(id, start, leader_link.broker(), append)), None),
             Step::Inherit(bounds) => (start_reset(LogReset::Inherit(bounds)), None),
             Step::Contradicts(at) => {
                 // This can happen if the leader's disk was restored from a copy; this log is then the one to keep. No
                 // simulated fault may cause it.
-                let (name, leader) = (&partition.name, leader_link.broker());
+                let name = &partition.name;
+                let leader = leader_link.broker();
                 let violation = format!(
                     "broker {leader} leads partition {name} but is missing committed records from offset {at} \
                      onward (replication invariant S2: committed records are never truncated)"
@@ -164,7 +187,7 @@ impl Shard {
             }
             Step::Append(from) => (NextStep::Again, Some(from)),
         };
-        self.propagate_replica_state(partition);
+        self.replicas.propagate(partition);
         match (from, next) {
             (Some(from), _) => {
                 let received_s = match append.age_ms {
@@ -179,13 +202,27 @@ impl Shard {
                     && !partition.log.borrow().is_broken()
                     && let Some(replicated) = &mut partition.replicated
                 {
-                    replicated.replica.on_partial_append(append, view(&partition.log.borrow()));
-                    self.propagate_replica_state(partition);
+                    replicated.replica_mut().on_partial_append(append, view(&partition.log.borrow()));
+                    self.replicas.propagate(partition);
                 }
                 next
             }
             (None, NextStep::Done) => self.follow_log_start(partition, append),
             (None, next) => next,
+        }
+    }
+
+    /// Returns the reset that empties a log and restarts it at `start`, as `append` from `leader` demands. Only a log
+    /// that starts above offset 0 needs the leader's log state.
+    fn restart_at(&self, id: PartitionId, start: i64, leader: i32, append: &Append) -> LogReset {
+        if planted!(CommitsUnlistedTransaction)
+            && !self.context.image().remote.pointer(id.topic_id, id.partition).has_records()
+        {
+            return LogReset::Empty(start);
+        }
+        match start > 0 {
+            true => LogReset::FromLeader { leader, leader_epoch: append.leader_epoch, start },
+            false => LogReset::Empty(start),
         }
     }
 
@@ -198,7 +235,8 @@ impl Shard {
         append: &Append,
         chunks: &[Bytes],
     ) -> NextStep {
-        let (mut log, assignment) = (partition.log.borrow_mut(), partition.data_dir());
+        let mut log = partition.log.borrow_mut();
+        let assignment = partition.data_dir();
         assert_eq!(from, log.log_end_offset(), "{}: a follower must append at its log end offset", partition.name);
         let is_limited_copy = assignment.limits_copies() && is_incoming(&self.context, log.id);
         let all = chunks
@@ -214,7 +252,8 @@ impl Shard {
             }
         }
         while log.log_end_offset() < append.to {
-            let (end, filler) = (log.log_end_offset(), &mut Vec::new());
+            let end = log.log_end_offset();
+            let filler = &mut Vec::new();
             let batch = all.next_if(|batch| batch.base_offset() == end).unwrap_or_else(|| {
                 let gap_end = all.peek().map_or(append.to, BatchView::base_offset);
                 assert!(

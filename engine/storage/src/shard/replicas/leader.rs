@@ -6,7 +6,6 @@
 //! Invariant: at most two replication messages are buffered for a follower, however slow it is. Everything else stays
 //! in the log.
 
-use std::cell::Cell;
 use std::io;
 use std::ops::Range;
 use std::rc::Rc;
@@ -14,12 +13,16 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use engine_runtime::io::{BYTES_PER_COST, YieldBudget};
-use futures_lite::future::zip;
+use futures_lite::future::{or, zip};
 use wire::record::batch::batches;
 
-use super::links::{Frame, Link};
-use super::throttles::{Backlog, Credit, Throttles, follower_rate, leader_rate, move_rate};
-use super::view;
+use super::config::ReplicationConfig;
+use super::dependencies::Dependencies;
+use super::link_table::LinkTable;
+use super::liveness::Liveness;
+use super::local::LocalReplicas;
+use super::rpc::Frame;
+use super::throttles::{Credit, follower_rate, leader_rate, move_rate};
 use crate::log::PartitionId;
 use crate::log::maintenance::retention;
 use crate::log::partition::gaps;
@@ -27,8 +30,13 @@ use crate::log::partition::reader::{ReadBounds, ReadOutcome, WaitPolicy};
 use crate::log::recovery::append_times::TimeSpan;
 use crate::replication::BrokerIncarnation;
 use crate::replication::message::{Append, AppendResponse, Message};
-use crate::shard::Shard;
+use crate::shard::context::ShardContext;
+use crate::shard::fetch::Fetcher;
+use crate::shard::link::Link;
 use crate::shard::message::{Reply, Request};
+use crate::shard::replica_state::follower_link::Throttles;
+use crate::shard::replica_state::view;
+use crate::shard::upcalls::{RequestRouter, Upcall};
 
 /// Target size of one replication message to a follower, in bytes. The next message is built only when less than this
 /// is waiting to be sent.
@@ -42,34 +50,6 @@ const CATCH_UP_READ_BYTES: usize = 512 << 10;
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 type Appends = Vec<(PartitionId, (Append, Vec<Bytes>))>;
-
-/// The connection over which a partition's leader replicates to one follower, together with that follower's replication
-/// throttles and lag.
-pub(super) struct FollowerLink {
-    pub link: Rc<Link>,
-    throttles: Throttles,
-    backlog: Cell<Backlog>,
-    /// The number of offsets by which the follower trails in this partition. The connection's lag metric is the sum of
-    /// these values over its partitions.
-    lag: Cell<i64>,
-}
-
-impl FollowerLink {
-    pub(super) fn new(link: Rc<Link>, throttles: Throttles) -> FollowerLink {
-        FollowerLink { link, throttles, backlog: Cell::default(), lag: Cell::new(0) }
-    }
-
-    /// Updates the lag metric: the follower now trails by `lag` offsets.
-    pub(super) fn set_lag(&self, lag: i64) {
-        self.link.stats.lag.add(lag - self.lag.replace(lag));
-    }
-}
-
-impl Drop for FollowerLink {
-    fn drop(&mut self) {
-        self.set_lag(0);
-    }
-}
 
 /// The outcome of trying to send a follower the next batches of a partition from memory, without reading the disk.
 enum SendOutcome {
@@ -87,16 +67,71 @@ struct Sent {
     move_bytes: usize,
 }
 
-impl Shard {
+/// Sends the logs of the partitions that this shard leads over the links to their followers.
+pub(super) struct LogSender {
+    context: Rc<ShardContext>,
+    fetcher: Rc<Fetcher>,
+    router: Upcall<dyn RequestRouter>,
+    config: ReplicationConfig,
+    links: Rc<LinkTable>,
+    liveness: Rc<Liveness>,
+    replicas: Rc<LocalReplicas>,
+}
+
+impl LogSender {
+    pub(super) fn new(
+        dependencies: &Dependencies<'_>,
+        config: ReplicationConfig,
+        links: &Rc<LinkTable>,
+        liveness: &Rc<Liveness>,
+        replicas: &Rc<LocalReplicas>,
+    ) -> LogSender {
+        LogSender {
+            context: dependencies.context.clone(),
+            fetcher: dependencies.fetcher.clone(),
+            router: dependencies.router.clone(),
+            config,
+            links: links.clone(),
+            liveness: liveness.clone(),
+            replicas: replicas.clone(),
+        }
+    }
+
+    /// Serves the followers behind `link`, which has just connected. Runs for as long as the connection lasts.
+    pub(super) async fn send_to_followers(&self, link: &Link) -> io::Result<()> {
+        self.probe_all(link).await;
+        or(self.send_from_memory(link), or(self.send_from_segments(link), self.send_throttled(link))).await
+    }
+
+    /// Asks the follower where its log ends, for each partition replicated over `link`. This is needed because batches
+    /// sent on the previous connection may have been lost.
+    async fn probe_all(&self, link: &Link) {
+        let ids: Vec<PartitionId> = {
+            let partitions = self.context.partitions.borrow();
+            partitions
+                .iter()
+                .filter(|(_, it)| it.replicated.as_ref().is_some_and(|it| it.follower_on(link).is_some()))
+                .map(|(id, _)| *id)
+                .collect()
+        };
+        let probe = |id| {
+            self.replicas.with_replica(id, |it, log| it.replica_mut().on_link_broken(link.broker, log));
+            link.due.push(id);
+        };
+        YieldBudget::new(&self.context.io).map(ids, probe).await;
+    }
+
     /// Sends batches that are still in memory to the follower, for each partition queued on `link`. Runs for as long as
     /// the connection lasts.
-    pub(super) async fn send_from_memory(&self, link: &Link) -> io::Result<()> {
+    async fn send_from_memory(&self, link: &Link) -> io::Result<()> {
         let yield_budget = YieldBudget::new(&self.context.io);
         loop {
             link.due.wait_non_empty().await;
-            link.wait_for_capacity(self.cluster().send_bytes(link, FRAME_BYTES)).await;
-            let max_bytes = self.cluster().send_bytes(link, FRAME_BYTES);
-            let (mut appends, mut bytes, mut cost) = (Vec::new(), 0, 0);
+            link.wait_for_capacity(self.links.send_bytes(link, FRAME_BYTES)).await;
+            let max_bytes = self.links.send_bytes(link, FRAME_BYTES);
+            let mut appends = Vec::new();
+            let mut bytes = 0;
+            let mut cost = 0;
             while bytes < max_bytes
                 && let Some(id) = link.due.pop()
             {
@@ -133,10 +168,10 @@ impl Shard {
         let partitions = self.context.partitions.borrow();
         let partition = partitions.get(&id)?;
         let it = partition.replicated.as_ref()?;
-        let follower = it.followers.iter().find(|follower| std::ptr::eq(&*follower.link, link))?;
-        let offsets = it.replica.to_send(self.context.io.coarse_now(), link.broker, view(&partition.log.borrow()))?;
-        let is_move = follower.throttles.is_move && follower.backlog.get().is_throttled(offsets.start);
-        Some((offsets, Throttles { is_move, ..follower.throttles }))
+        let follower = it.follower_on(link)?;
+        let offsets = it.replica().to_send(self.context.io.coarse_now(), link.broker, view(&partition.log.borrow()))?;
+        let throttles = follower.throttles_at(offsets.start);
+        Some((offsets, throttles))
     }
 
     /// Notes that `bytes` with the offsets `sent` went to the follower, and returns the part that counts against the
@@ -144,15 +179,11 @@ impl Shard {
     fn charge_move(&self, link: &Link, id: PartitionId, sent: Range<i64>, bytes: usize, durable_end: i64) -> usize {
         let partitions = self.context.partitions.borrow();
         let Some(partition) = partitions.get(&id) else { return 0 };
-        let mut followers = partition.replicated.iter().flat_map(|it| &it.followers);
-        let Some(follower) = followers.find(|it| std::ptr::eq(&*it.link, link)) else { return 0 };
-        let (mut backlog, end) = (follower.backlog.get(), sent.end);
-        if !follower.throttles.is_move || !backlog.is_throttled(sent.start) {
-            return 0;
-        }
-        let charged = backlog.charge(sent, bytes, durable_end..partition.log.borrow().log_end_offset());
-        follower.backlog.set(backlog);
-        if !backlog.is_throttled(end) {
+        let Some(follower) = partition.replicated.as_ref().and_then(|it| it.follower_on(link)) else { return 0 };
+        let end = sent.end;
+        let unflushed = durable_end..partition.log.borrow().log_end_offset();
+        let Some(charged) = follower.charge_move(sent, bytes, unflushed) else { return 0 };
+        if !follower.throttles_at(end).is_move {
             link.due.push(id);
         }
         charged
@@ -162,7 +193,7 @@ impl Shard {
     /// Returns their size in bytes. Returns `None` and adds nothing if they have an offset gap that compaction did not
     /// cause.
     ///
-    /// `offsets` is the range that the follower needs next, as just returned by [`Shard::to_send`]. `chunks` must begin
+    /// `offsets` is the range that the follower needs next, as just returned by [`Self::to_send`]. `chunks` must begin
     /// at its start, but need not reach its end.
     fn add_append(
         &self,
@@ -174,11 +205,12 @@ impl Shard {
     ) -> Option<usize> {
         let mut partitions = self.context.partitions.borrow_mut();
         let partition = partitions.get_mut(&id).expect("a partition with batches to send must exist");
-        let (log, bytes) = (partition.log.borrow(), chunks.iter().map(Bytes::len).sum());
+        let log = partition.log.borrow();
+        let bytes = chunks.iter().map(Bytes::len).sum();
         let end =
             if offsets.is_empty() { offsets.end } else { gaps::covered_end_offset(&log, offsets.clone(), &chunks)? };
         let replica =
-            &mut partition.replicated.as_mut().expect("a leader partition must have replication state").replica;
+            partition.replicated.as_mut().expect("a leader partition must have replication state").replica_mut();
         let first =
             chunks.first().and_then(|chunk| batches(chunk).flatten().next()).filter(|batch| batch.record_count() > 0);
         let first_batch = first.map_or(offsets.start, |batch| batch.base_offset().min(offsets.start));
@@ -208,29 +240,32 @@ impl Shard {
 
     fn push_appends(&self, link: &Link, appends: Appends) {
         if !appends.is_empty() {
-            link.outbox.push(self.cluster().own, &Frame::Replication(Message::Appends(appends)));
+            link.outbox.push(self.config.own, &Frame::Replication(Message::Appends(appends)));
         }
     }
 
     /// Reads batches from segment files and sends them over `link`, for the partitions in which the follower is
     /// catching up. Runs for as long as the connection lasts.
-    pub(super) async fn send_from_segments(&self, link: &Link) -> io::Result<()> {
+    async fn send_from_segments(&self, link: &Link) -> io::Result<()> {
         loop {
             link.catching_up.wait_non_empty().await;
-            link.wait_for_capacity(self.cluster().send_bytes(link, CATCH_UP_READ_BYTES)).await;
+            link.wait_for_capacity(self.links.send_bytes(link, CATCH_UP_READ_BYTES)).await;
             let Some(id) = link.catching_up.pop() else { continue };
             // A partition that has become throttled moves to the other queue at the next tick.
             if self.to_send(link, id).is_some_and(|(_, throttles)| throttles == Throttles::default()) {
-                self.send_piece(link, id, self.cluster().send_bytes(link, CATCH_UP_READ_BYTES)).await;
+                self.send_piece(link, id, self.links.send_bytes(link, CATCH_UP_READ_BYTES)).await;
             }
         }
     }
 
     /// Sends batches over `link` for the partitions that a replication throttle applies to, as fast as the throttles
     /// allow. Runs for as long as the connection lasts.
-    pub(super) async fn send_throttled(self: &Rc<Shard>, link: &Link) -> io::Result<()> {
-        let (context, mut leader_credit, mut follower_credit) = (&*self.context, Credit::default(), Credit::default());
-        let (mut sender_credit, mut receiver_credit) = (Credit::default(), Credit::default());
+    async fn send_throttled(&self, link: &Link) -> io::Result<()> {
+        let context = &*self.context;
+        let mut leader_credit = Credit::default();
+        let mut follower_credit = Credit::default();
+        let mut sender_credit = Credit::default();
+        let mut receiver_credit = Credit::default();
         loop {
             link.throttled.wait_non_empty().await;
             let Some(id) = link.throttled.pop() else { continue };
@@ -239,10 +274,8 @@ impl Shard {
                 context.rate_limiters.leader.acquire(&context.io, bytes, || leader_rate(context)).await;
                 true
             };
-            let from_follower = async |bytes| {
-                let reply = self.send_to_broker(link.broker, id, Request::AcquireFollowerRate(bytes)).await;
-                matches!(reply, Some(Reply::AcquireFollowerRate))
-            };
+            let from_follower =
+                async |bytes| self.acquire_from_follower(link, id, Request::AcquireFollowerRate(bytes)).await;
             let allowed = zip(
                 leader_credit.available(leader_side.then(|| leader_rate(context)), from_leader),
                 follower_credit.available(follower_side.then(|| follower_rate(context, link.broker)), from_follower),
@@ -251,10 +284,8 @@ impl Shard {
                 context.rate_limiters.sent_moves.acquire(&context.io, bytes, || move_rate(context)).await;
                 true
             };
-            let from_receiver = async |bytes| {
-                let reply = self.send_to_broker(link.broker, id, Request::AcquireMoveRate(bytes)).await;
-                matches!(reply, Some(Reply::AcquireFollowerRate))
-            };
+            let from_receiver =
+                async |bytes| self.acquire_from_follower(link, id, Request::AcquireMoveRate(bytes)).await;
             let rate = is_move.then(|| move_rate(context));
             let allowed_move =
                 zip(sender_credit.available(rate, from_sender), receiver_credit.available(rate, from_receiver));
@@ -274,6 +305,12 @@ impl Shard {
         }
     }
 
+    /// Sends the follower a `request` for credit under one of its throttles. Returns true once the credit is granted.
+    async fn acquire_from_follower(&self, link: &Link, id: PartitionId, request: Request) -> bool {
+        let reply = self.router.get().route_to_broker(link.broker, id, request);
+        matches!(reply.await, Some(Reply::AcquireFollowerRate))
+    }
+
     /// Sends a partition's next durable batches: up to `max_bytes`, but at least one.
     async fn send_piece(&self, link: &Link, id: PartitionId, max_bytes: usize) -> Sent {
         let sent = self.try_send_piece(link, id, max_bytes).await.unwrap_or_else(|error| {
@@ -282,8 +319,8 @@ impl Shard {
                 follower = link.broker,
                 "failed to read the log for a follower that is catching up ({error}); will retry"
             );
-            self.with_replica(id, |it, _| {
-                it.replica.pause_follower(link.broker, self.context.io.now() + READ_RETRY_DELAY)
+            self.replicas.with_replica(id, |it, _| {
+                it.replica_mut().pause_follower(link.broker, self.context.io.now() + READ_RETRY_DELAY)
             });
             Sent::default()
         });
@@ -339,12 +376,12 @@ impl Shard {
         id: PartitionId,
         response: &AppendResponse,
     ) {
-        let timeouts = self.cluster().timeouts;
-        self.with_replica(id, |it, log| {
-            if matches!(response, AppendResponse::Fenced(epoch) if *epoch > it.replica.epoch()) {
-                self.mark_image_stale();
+        let timeouts = self.config.timeouts;
+        self.replicas.with_replica(id, |it, log| {
+            if matches!(response, AppendResponse::Fenced(epoch) if *epoch > it.replica().epoch()) {
+                self.liveness.mark_image_stale();
             }
-            it.replica.on_response(self.context.io.now(), from, response, log, timeouts);
+            it.replica_mut().on_response(self.context.io.now(), from, response, log, timeouts);
         });
         if matches!(response, AppendResponse::Mismatch(..)) {
             link.due.push(id);

@@ -14,21 +14,27 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::MetadataDelta;
 use engine_metadata::metadata::partitions::NO_EPOCH;
-use engine_runtime::io::Class;
 use engine_runtime::io::fault::DiskFault;
 use futures_lite::future::or;
 
-use super::{Replicated, view};
+use super::dependencies::Dependencies;
 use crate::log::maintenance::log_state::LogState;
 use crate::log::maintenance::truncation;
 use crate::log::partition::SharedLog;
 use crate::log::partition::activity::Activity;
 use crate::log::partition::remote::RemoteConflict;
 use crate::log::{CompactionBounds, Log, PartitionId};
-use crate::shard::Shard;
+use crate::shard::apply_queue::ApplyQueue;
+use crate::shard::context::ShardContext;
+use crate::shard::maintenance::compaction::Compactor;
+use crate::shard::maintenance::truncation::Truncator;
 use crate::shard::message::{LogStateRequest, Reply, Request};
+use crate::shard::replica_state::view;
+use crate::shard::storage::LogStore;
+use crate::shard::storage::housekeeping::Housekeeper;
+use crate::shard::tiering::RemoteTier;
+use crate::shard::upcalls::{RequestRouter, Upcall};
 
 /// Delay before a failed truncation or reset of a follower's log may be retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -55,38 +61,46 @@ pub(super) enum LogReset {
     Inherit(CompactionBounds),
 }
 
-impl Shard {
-    pub(super) fn spawn_log_reset(self: &Rc<Shard>, id: PartitionId, replicated: &mut Replicated, reset: LogReset) {
-        assert!(
-            !replicated.is_resetting && !replicated.replica.is_leader(),
-            "{}: only a follower's log may be reset, and by one task at a time",
-            self.context.partition_name(id)
-        );
-        replicated.is_resetting = true;
-        let (shard, may_discard) = (self.clone(), replicated.replica.may_discard_log());
-        self.context.io.spawn(Class::Replication, async move {
-            let Some(log) = shard.context.partitions.borrow().get(&id).map(|partition| partition.log.clone()) else {
-                return;
-            };
-            // The replica serves no reads meanwhile.
-            log.borrow().watchers.mark_all();
-            if let Err(error) = shard.reset_log(&log, reset, may_discard).await {
-                tracing::error!(
-                    partition = %shard.context.partition_name(id),
-                    "failed to truncate or empty this follower's log to match its leader ({error}); replication of \
-                     this partition will be retried. Attempted operation: {reset:?}"
-                );
-                shard.context.io.sleep(RETRY_DELAY).await;
-            }
-            // An image being applied may already have skipped this partition, so wait for it and then update the role.
-            shard.apply_queue.idle().await;
-            shard.with_replica(id, |replicated, _| replicated.is_resetting = false);
-            shard.update_role(&shard.context.image(), id);
-            shard.coordinators.open_coordinators(&shard.context.image(), &MetadataDelta::default());
-        });
+/// Truncates and empties logs. A single node uses it too, to resume a log from the remote tier.
+pub(in crate::shard) struct LogResetter {
+    context: Rc<ShardContext>,
+    store: Rc<LogStore>,
+    housekeeper: Rc<Housekeeper>,
+    remote: Rc<RemoteTier>,
+    compactor: Rc<Compactor>,
+    truncator: Rc<Truncator>,
+    apply_queue: Rc<ApplyQueue>,
+    router: Upcall<dyn RequestRouter>,
+}
+
+impl LogResetter {
+    pub(in crate::shard) fn new(dependencies: &Dependencies<'_>) -> LogResetter {
+        LogResetter {
+            context: dependencies.context.clone(),
+            store: dependencies.store.clone(),
+            housekeeper: dependencies.housekeeper.clone(),
+            remote: dependencies.remote.clone(),
+            compactor: dependencies.compactor.clone(),
+            truncator: dependencies.truncator.clone(),
+            apply_queue: dependencies.apply_queue.clone(),
+            router: dependencies.router.clone(),
+        }
     }
 
-    async fn reset_log(self: &Rc<Shard>, log: &SharedLog, reset: LogReset, may_discard: bool) -> io::Result<()> {
+    /// Applies `reset` to the log of a follower. `may_discard` permits emptying a log that cannot be truncated. After a
+    /// failure, returns only when the reset may be retried.
+    pub(super) async fn reset_follower(&self, id: PartitionId, log: &SharedLog, reset: LogReset, may_discard: bool) {
+        if let Err(error) = self.reset_log(log, reset, may_discard).await {
+            tracing::error!(
+                partition = %self.context.partition_name(id),
+                "failed to truncate or empty this follower's log to match its leader ({error}); replication of this \
+                 partition will be retried. Attempted operation: {reset:?}"
+            );
+            self.context.io.sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn reset_log(&self, log: &SharedLog, reset: LogReset, may_discard: bool) -> io::Result<()> {
         if self.context.is_shutting_down() {
             return Ok(());
         }
@@ -104,14 +118,14 @@ impl Shard {
                 Err(error) => Err(io::Error::other(error.name())),
             },
             LogReset::Empty(start) => self.empty_log(log, start, LogState::default()).await,
-            LogReset::FromLeader { start, .. } if planted!(ResumesWithoutState) => {
-                self.empty_log(log, start, LogState::default()).await
-            }
             LogReset::FromLeader { leader, leader_epoch, start } => {
+                if planted!(ResumesWithoutState) {
+                    return self.empty_log(log, start, LogState::default()).await;
+                }
                 if planted!(ResetsBeforeStateLoads) {
                     self.empty_log(log, start, LogState::default()).await?;
                 }
-                let reply = self.send_to_broker(
+                let reply = self.router.get().route_to_broker(
                     leader,
                     id,
                     Request::LogState(LogStateRequest { id, leader_epoch, offset: start }),
@@ -141,7 +155,8 @@ impl Shard {
                 let state = state
                     .ok_or_else(|| io::Error::other("the remote store does not respond"))?
                     .map_err(io::Error::other)?;
-                let (image, start) = (self.context.image(), pointer.start.max(pointer.end));
+                let image = self.context.image();
+                let start = pointer.start.max(pointer.end);
                 let partition =
                     image.partition(id.topic_id, id.partition).filter(|it| it.leader == self.context.settings.node_id);
                 let conflict =
@@ -176,25 +191,20 @@ impl Shard {
         or(async { Some(load.await) }, timeout).await
     }
 
-    /// Makes a single node lead a partition whose log is behind its remote tier, as after a loss of data (TS16).
-    pub(in crate::shard) async fn resume_single_node(self: Rc<Shard>, id: PartitionId, log: SharedLog) {
+    /// Restarts a single node's `log` at the end of its remote tier (TS16). Retries until the log continues that tier
+    /// or is deleted.
+    pub(in crate::shard) async fn resume_from_store(&self, log: &SharedLog) {
         while !log.borrow().is_deleted() && log.borrow().tiers().remote_conflict(NO_EPOCH).is_some() {
-            if let Err(error) = self.reset_log(&log, LogReset::FromStore, true).await {
+            if let Err(error) = self.reset_log(log, LogReset::FromStore, true).await {
                 tracing::error!(partition = %log.borrow().name, "the partition is offline until its remote tier can be read: {error}");
             }
             if log.borrow().tiers().remote_conflict(NO_EPOCH).is_some() {
                 self.context.io.sleep(RETRY_DELAY).await;
             }
         }
-        let image = self.context.image();
-        if let Some((partition, topic)) =
-            self.context.partitions.borrow_mut().get_mut(&id).zip(image.topics.get(&id.topic_id))
-        {
-            self.lead_if_single_node(partition, topic, id);
-        }
     }
 
-    async fn empty_log(self: &Rc<Shard>, log: &SharedLog, start: i64, state: LogState) -> io::Result<()> {
+    async fn empty_log(&self, log: &SharedLog, start: i64, state: LogState) -> io::Result<()> {
         let id = log.borrow().id;
         let guard = Log::try_begin(log, Activity::Reset)
             .expect("a log reset must be able to start regardless of other work on the log");
@@ -214,7 +224,7 @@ impl Shard {
         if let Some(replicated) =
             self.context.partitions.borrow_mut().get_mut(&id).and_then(|partition| partition.replicated.as_mut())
         {
-            replicated.replica.on_emptied(view(&log.borrow()));
+            replicated.replica_mut().on_emptied(view(&log.borrow()));
         }
         self.store.dirty_logs.update_size(&mut log.borrow_mut());
         self.housekeeper.wait_for_checkpoint(log).await

@@ -217,7 +217,7 @@ impl Repairs {
     fn log_to_copy(&self, id: PartitionId) -> Option<SharedLog> {
         let partitions = self.context.partitions.borrow();
         let partition = partitions.get(&id)?;
-        partition.replicated.as_ref().filter(|it| it.is_assigned && !it.is_resetting).map(|_| partition.log.clone())
+        partition.replicated.as_ref().filter(|it| it.has_usable_log()).map(|_| partition.log.clone())
     }
 
     /// Reads the batches that another replica has requested to replace its corrupt copy. If the local copy is corrupt

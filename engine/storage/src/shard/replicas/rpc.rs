@@ -1,8 +1,10 @@
-//! The wire format of inter-broker RPC requests and responses.
+//! The wire format of the frames on a link, and of the inter-broker RPC requests and responses in them.
 //!
-//! Most correspond to Kafka APIs: WriteTxnMarkers, AddPartitionsToTxn, ListOffsets and the share group state APIs.
+//! Most RPCs correspond to Kafka APIs: WriteTxnMarkers, AddPartitionsToTxn, ListOffsets and the share group state APIs.
 //! The others repair corrupt data, give a new follower the log state, apply a follower's throttle, free a
 //! follower's disk space, measure consumer lag, append dead letters, and serve the rounds of mirrors.
+
+use std::io;
 
 use bytes::Bytes;
 use engine_coordinator::coordinator::group::mirrored::MirroredOffsets;
@@ -16,10 +18,26 @@ use engine_runtime::link::field::{fields, variants};
 use wire::protocol::ErrorCode;
 
 use crate::log::PartitionId;
+use crate::replication::message::Message;
 use crate::shard::message::{
     LagOrigin, ListOffset, ListedOffset, LogStateRequest, MarkerPart, MirrorProgress, PartitionLag, ReclaimPart,
     RepairRange, Reply, Request, SharePartitionIds,
 };
+
+/// The body of a message between shards of different brokers.
+#[derive(Debug)]
+pub(super) enum Frame {
+    Replication(Message),
+    /// An inter-broker request, with a correlation id that the response echoes.
+    Request(u64, RpcRequest),
+    Response(u64, Option<RpcResponse>),
+}
+variants!(Frame { 1 => Replication(message), 2 => Request(number, rpc), 3 => Response(number, rpc_response) });
+
+/// Returns the error for a [`Frame`] that only the other end of a link may receive.
+pub(super) fn wrong_direction() -> io::Error {
+    io::Error::other("received a replication message that is only valid in the opposite direction")
+}
 
 /// The subset of shard requests that can be sent to another broker.
 #[derive(Debug)]
@@ -230,3 +248,11 @@ fields!(MarkerPart { id, marker, bumped });
 fields!(ReclaimPart { id, end, log_end });
 fields!(RepairRange { id, base_offset, end_offset, bytes });
 fields!(SharePartitionIds { group, ids });
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn frames_match_the_golden_files() {
+        engine_runtime::link::samples::check_golden::<super::Frame>("shard-messages");
+    }
+}

@@ -5,11 +5,10 @@
 //! for the sum of all its leaders.
 //!
 //! The throttle of an operation works in the same way, with limiters and credits of its own. It applies to the replicas
-//! that the operation is adding, and is read from the image, so it ends with the move. See [`Backlog`] for the bytes that
+//! that the operation is adding, and is read from the image, so it ends with the move. `Backlog` decides which bytes
 //! count.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::sync::{Arc, Weak};
 
 use engine_metadata::metadata::configs::list;
@@ -17,6 +16,7 @@ use engine_metadata::metadata::image::Topic;
 use engine_runtime::io::SharedRateLimiter;
 
 use crate::shard::context::ShardContext;
+use crate::shard::replica_state::follower_link::Throttles;
 
 /// Returns this broker's `leader.replication.throttled.rate`, in bytes per second.
 pub(super) fn leader_rate(context: &ShardContext) -> f64 {
@@ -29,49 +29,20 @@ pub(super) fn follower_rate(context: &ShardContext, broker: i32) -> f64 {
 }
 
 /// Returns the throttle of the operation that moves data, in bytes per second.
-pub(in crate::shard) fn move_rate(context: &ShardContext) -> f64 {
+pub(super) fn move_rate(context: &ShardContext) -> f64 {
     let throttle = context.image().operations.moving_data().map_or(0, |operation| operation.progress.throttle);
     if throttle == 0 { SharedRateLimiter::UNLIMITED } else { throttle as f64 }
-}
-
-/// Decides which sends to a moving replica count against the throttle of an operation.
-///
-/// A send counts only as far as it lowers the backlog. The rest keeps up with the producers, as an in-sync replica would.
-/// A move therefore finishes however fast they write.
-///
-/// The throttle ends once the replica has been sent all durable batches. A throttled follower gets no others, so under
-/// constant load it would always trail the high watermark and never join the ISR.
-#[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Backlog {
-    /// The smallest number of offsets by which the sends have trailed the leader's log.
-    min: Option<i64>,
-    /// The end of the last throttled send. A leader first assumes that its follower is up to date, so a later send can
-    /// start below this offset. The measurement then begins again.
-    sent_end: i64,
-    has_caught_up: bool,
-}
-
-impl Backlog {
-    /// Returns true if the throttle applies to a send that starts at `offset`.
-    pub(super) fn is_throttled(&self, offset: i64) -> bool {
-        !self.has_caught_up || offset < self.sent_end
-    }
-
-    /// Returns how many of the `bytes` that carried the offsets `sent` count against the throttle. `unflushed` are the
-    /// offsets from the durable end of the leader's log to its end.
-    pub(super) fn charge(&mut self, sent: Range<i64>, bytes: usize, unflushed: Range<i64>) -> usize {
-        let before = self.min.filter(|_| sent.start >= self.sent_end).unwrap_or(unflushed.end - sent.start);
-        let now = unflushed.end - sent.end;
-        *self = Backlog { min: Some(before.min(now)), sent_end: sent.end, has_caught_up: sent.end >= unflushed.start };
-        let count = (sent.end - sent.start).max(1);
-        (bytes as f64 * (before - now).clamp(0, count) as f64 / count as f64) as usize
-    }
 }
 
 /// Waits until this node's `follower.replication.throttled.rate` allows `bytes`.
 pub(in crate::shard) async fn acquire_follower_rate(context: &ShardContext, bytes: u64) {
     let rate = || follower_rate(context, context.settings.node_id);
     context.rate_limiters.follower.acquire(&context.io, bytes, rate).await;
+}
+
+/// Waits until the throttle of an operation allows this node to receive `bytes`.
+pub(in crate::shard) async fn acquire_move_rate(context: &ShardContext, bytes: u64) {
+    context.rate_limiters.received_moves.acquire(&context.io, bytes, || move_rate(context)).await;
 }
 
 /// The bytes that one connection may still send under one throttle.
@@ -111,15 +82,6 @@ impl Credit {
     pub(super) fn spend(&mut self, bytes: usize) {
         self.bytes -= if self.applies { bytes as i64 } else { 0 };
     }
-}
-
-/// Which replication rate limits apply to an out-of-sync follower: `leader.replication.throttled.rate`,
-/// `follower.replication.throttled.rate` and the throttle of an operation.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Throttles {
-    pub leader_side: bool,
-    pub follower_side: bool,
-    pub is_move: bool,
 }
 
 /// Caches one topic's parsed `leader.replication.throttled.replicas` and `follower.replication.throttled.replicas`
@@ -173,19 +135,6 @@ mod tests {
     use wire::protocol::Uuid;
 
     use super::*;
-
-    #[test]
-    fn only_a_smaller_backlog_counts_against_a_move() {
-        let mut backlog = Backlog::default();
-        backlog.charge(99..100, 100, 100..100);
-        assert!(!backlog.is_throttled(100) && backlog.is_throttled(0), "the follower turns out to be empty");
-        assert_eq!(backlog.charge(0..10, 1_000, 100..100), 1_000);
-        assert_eq!(backlog.charge(10..20, 1_000, 115..115), 0, "the producers wrote more than was sent");
-        assert_eq!(backlog.charge(20..30, 1_000, 115..115), 500);
-        assert!(backlog.is_throttled(30));
-        assert_eq!(backlog.charge(100..110, 1_000, 110..115), 1_000, "records that retention has deleted cost nothing");
-        assert!(!backlog.is_throttled(110));
-    }
 
     #[test]
     fn cached_lists_follow_config_changes() {

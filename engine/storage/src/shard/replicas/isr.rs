@@ -1,0 +1,112 @@
+//! A leader's periodic check (tick) of its partitions, and the ISR changes that result from it.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use engine_metadata::metadata::partitions::IsrChange;
+use engine_runtime::io::YieldBudget;
+use engine_runtime::io::local::Notify;
+use wire::protocol::ErrorCode;
+
+use super::dependencies::Dependencies;
+use super::local::LocalReplicas;
+use crate::log::PartitionId;
+use crate::replication::ReplicationTimeouts;
+use crate::shard::context::ShardContext;
+use crate::shard::coordinator::Coordinators;
+use crate::shard::replica_state::lease::LeaseState;
+
+/// Checks the partitions that this shard leads, and queues their ISR changes for the controller.
+pub(super) struct IsrMonitor {
+    context: Rc<ShardContext>,
+    coordinators: Rc<Coordinators>,
+    timeouts: ReplicationTimeouts,
+    lease: Rc<LeaseState>,
+    replicas: Rc<LocalReplicas>,
+    /// ISR changes waiting to be sent to the controller.
+    changes: RefCell<BTreeMap<PartitionId, IsrChange>>,
+    changes_notify: Notify,
+}
+
+impl IsrMonitor {
+    pub(super) fn new(
+        dependencies: &Dependencies<'_>,
+        timeouts: ReplicationTimeouts,
+        lease: &Rc<LeaseState>,
+        replicas: &Rc<LocalReplicas>,
+    ) -> IsrMonitor {
+        IsrMonitor {
+            context: dependencies.context.clone(),
+            coordinators: dependencies.coordinators.clone(),
+            timeouts,
+            lease: lease.clone(),
+            replicas: replicas.clone(),
+            changes: RefCell::default(),
+            changes_notify: Notify::default(),
+        }
+    }
+
+    /// Task that runs a periodic check (tick) on the partitions that this shard leads, skipping those with no
+    /// replication work. It checks for lagging followers, needed ISR changes and lost contact with the cluster. Never
+    /// returns.
+    pub(super) async fn run_leader_ticks(self: Rc<Self>) {
+        let yield_budget = YieldBudget::new(&self.context.io);
+        loop {
+            let ids = self.replicas.next_tick().await;
+            yield_budget.map(ids, |id| self.tick_leader(id)).await;
+        }
+    }
+
+    fn tick_leader(&self, id: PartitionId) {
+        let lease_expired = self.replicas.with_replica(id, |replicated, log| {
+            let now = self.context.io.now();
+            let is_isolated = replicated.replica_mut().check_isolation(now, &self.lease.contacts(), self.timeouts);
+            if let Some(change) = replicated.replica_mut().isr_change(now, log, self.timeouts) {
+                // A hung disk is logged once, and not for each of its partitions.
+                if let Some(successor) = change.successor().filter(|_| !replicated.replica().is_disk_hung()) {
+                    let reason = match is_isolated {
+                        true => "this broker cannot reach enough followers",
+                        false => "this broker's disk is full, failing or slow",
+                    };
+                    tracing::warn!(
+                        partition = %self.context.partition_name(id),
+                        successor,
+                        "{reason}; transferring partition leadership to another replica"
+                    );
+                }
+                self.changes.borrow_mut().insert(id, change);
+                self.changes_notify.notify();
+            }
+            for follower in replicated.followers() {
+                follower.link.schedule_send(id);
+                follower.set_lag(replicated.replica().lag_of(follower.link.broker, log));
+            }
+            replicated.replica().is_leader() && !replicated.is_active_leader()
+        });
+        // The lease has expired and another leader may exist. Fail waiting requests so that clients refresh their
+        // metadata.
+        if let Some(partition) =
+            self.context.partitions.borrow_mut().get_mut(&id).filter(|_| lease_expired == Some(true))
+        {
+            partition.reject_uncommitted(ErrorCode::NotLeaderOrFollower);
+            self.coordinators.reject_uncommitted(id, ErrorCode::NotCoordinator);
+        }
+    }
+
+    pub(super) async fn next_changes(&self) -> Vec<(PartitionId, IsrChange)> {
+        let all = || Some(self.changes.take()).filter(|changes| !changes.is_empty());
+        self.changes_notify.wait_until(all).await.into_iter().collect()
+    }
+
+    pub(super) fn on_response(&self, id: PartitionId, change: &IsrChange, result: Result<(), ErrorCode>) {
+        if let Err(error) = result {
+            tracing::debug!(
+                partition = %self.context.partition_name(id),
+                error = error.name(),
+                "the controller rejected an ISR change"
+            );
+            self.replicas.with_replica(id, |it, _| it.replica_mut().on_isr_change_rejected(change));
+        }
+    }
+}

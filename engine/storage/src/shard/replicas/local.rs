@@ -1,0 +1,189 @@
+//! Passes the changes of a replica's state on to its partition, its clients, its coordinator and the other replicas.
+//!
+//! Invariant: every change to a replica or its log is followed by [`LocalReplicas::propagate`] before the next await.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::rc::Rc;
+use std::time::Duration;
+
+use engine_runtime::io::local::Notify;
+use wire::protocol::ErrorCode;
+
+use super::config::{ReplicationConfig, TICK};
+use super::dependencies::Dependencies;
+use super::link_table::LinkTable;
+use crate::log::PartitionId;
+use crate::replication::LogView;
+use crate::shard::context::ShardContext;
+use crate::shard::coordinator::Coordinators;
+use crate::shard::partition::Partition;
+use crate::shard::replica_state::{Replicated, view};
+use crate::shard::sampling::PartitionSampler;
+use crate::shard::share_partitions::Shares;
+use crate::shard::stats::ProduceStats;
+use crate::shard::storage::LogStore;
+
+/// Acts on the changes of this shard's replicas. Both the leader side and the follower side report to it.
+pub(super) struct LocalReplicas {
+    context: Rc<ShardContext>,
+    store: Rc<LogStore>,
+    coordinators: Rc<Coordinators>,
+    shares: Rc<Shares>,
+    stats: Rc<ProduceStats>,
+    sampler: Rc<PartitionSampler>,
+    config: ReplicationConfig,
+    links: Rc<LinkTable>,
+    /// The partitions that this shard leads and must examine at the next tick of its replication timer. A tick checks
+    /// for lagging followers, needed ISR changes and lost contact with the cluster.
+    needs_tick: RefCell<BTreeSet<PartitionId>>,
+    tick_notify: Notify,
+}
+
+impl LocalReplicas {
+    pub(super) fn new(
+        dependencies: &Dependencies<'_>,
+        config: ReplicationConfig,
+        links: &Rc<LinkTable>,
+    ) -> LocalReplicas {
+        LocalReplicas {
+            context: dependencies.context.clone(),
+            store: dependencies.store.clone(),
+            coordinators: dependencies.coordinators.clone(),
+            shares: dependencies.shares.clone(),
+            stats: dependencies.stats.clone(),
+            sampler: dependencies.sampler.clone(),
+            config,
+            links: links.clone(),
+            needs_tick: RefCell::default(),
+            tick_notify: Notify::default(),
+        }
+    }
+
+    /// Runs `action` on a partition's replication state, then acts on any resulting change, such as a new leader or
+    /// high watermark. Returns `None` if this shard has no replica of the partition.
+    pub(super) fn with_replica<T>(
+        &self,
+        id: PartitionId,
+        action: impl FnOnce(&mut Replicated, LogView<'_>) -> T,
+    ) -> Option<T> {
+        let mut partitions = self.context.partitions.borrow_mut();
+        let partition = partitions.get_mut(&id)?;
+        let result = action(partition.replicated.as_mut()?, view(&partition.log.borrow()));
+        self.propagate(partition);
+        Some(result)
+    }
+
+    /// Updates a partition's replication state after a change to its local log became durable. The change is either
+    /// appended records or a higher log start offset.
+    pub(super) fn on_durable(&self, partition: &mut Partition) {
+        let Some(replicated) = &mut partition.replicated else { return };
+        replicated.replica_mut().on_durable(self.context.io.now(), view(&partition.log.borrow()));
+        self.propagate(partition);
+    }
+
+    /// Tells replication that an append to the partition was rejected because of this broker's disk. The append may be
+    /// a produced batch, a coordinator's records or a transaction marker. Leadership may move to another replica as a
+    /// result.
+    pub(super) fn report_disk_problem(&self, id: PartitionId) {
+        if self.with_replica(id, |it, log| it.replica_mut().on_storage_error(self.context.io.now(), log)).is_some() {
+            self.schedule_tick(id);
+        }
+    }
+
+    /// Acts on a change to a partition's replication state:
+    /// - On a follower, acknowledges the replicated records to the leader.
+    /// - Starts or ends leadership of the partition.
+    /// - Advances the high watermark.
+    /// - Completes or fails waiting requests, and marks the watchers.
+    pub(super) fn propagate(&self, partition: &mut Partition) {
+        let log = partition.log.borrow();
+        let id = log.id;
+        let replicated = partition.replicated.as_mut().expect("the partition must have replication state");
+        let leader_epoch = replicated.replica().is_leader().then(|| replicated.replica().epoch());
+        let committed = replicated.replica().committed();
+        let is_under_min_isr = !replicated.replica().has_enough_replicas();
+        replicated.acknowledge(&log);
+        for (former, response) in replicated.replica_mut().fences() {
+            let slot = self.context.image().partition(id.topic_id, id.partition).and_then(|state| state.slot(former));
+            self.links.fence(former, slot, id, response);
+        }
+        if replicated.replica().needs_tick(view(&log)) {
+            self.schedule_tick(id);
+        }
+        let committed_before = log.committed_end();
+        drop(log);
+        if partition.epoch_if_leader() != leader_epoch {
+            partition.resign();
+            self.context.transaction_ends.on_leader_change();
+            self.coordinators.close(id);
+            self.shares.close(id);
+            self.stats.count_removed(id);
+            self.sampler.request(partition);
+            self.store.log_start_advanced.notify();
+            if let Some(epoch) = leader_epoch {
+                self.context.io.stats().replication.leader_changes.add(1);
+                partition.become_leader(epoch);
+            }
+        }
+        partition.log.borrow_mut().set_committed(committed);
+        if partition.committed_end() > committed_before {
+            partition.on_committed();
+            if leader_epoch.is_some() {
+                self.coordinators.on_committed(id, partition.committed_end());
+                self.announce_high_watermark(id, partition);
+            }
+        }
+        if update_readability(partition) || partition.committed_end() < committed_before {
+            partition.log.borrow().watchers.mark_all();
+        }
+        if leader_epoch.is_some() && is_under_min_isr {
+            partition.reject_uncommitted(ErrorCode::NotEnoughReplicasAfterAppend);
+            self.coordinators.reject_uncommitted(id, ErrorCode::CoordinatorNotAvailable);
+        }
+    }
+
+    /// Sends the followers a new high watermark without waiting for the next batch or tick, so that their consumers see
+    /// the records at once. Unless consumers are sent to followers, a link gets at most one such message in each tick.
+    fn announce_high_watermark(&self, id: PartitionId, partition: &Partition) {
+        let now = self.context.io.coarse_now();
+        let min_interval = if self.config.has_follower_reads { Duration::ZERO } else { TICK };
+        for follower in partition.replicated.iter().flat_map(|it| it.followers()) {
+            follower.link.announce(id, now, min_interval);
+        }
+    }
+
+    /// Wakes the tasks that send this partition's data to its followers, because there may be something new to send.
+    pub(super) fn notify_followers(&self, partition: &Partition) {
+        if let Some(replicated) = partition.replicated.as_ref().filter(|replicated| replicated.has_followers()) {
+            let id = partition.log.borrow().id;
+            replicated.followers().iter().for_each(|follower| follower.link.schedule_send(id));
+            self.schedule_tick(id);
+        }
+    }
+
+    fn schedule_tick(&self, id: PartitionId) {
+        let mut needs_tick = self.needs_tick.borrow_mut();
+        if needs_tick.insert(id) && needs_tick.len() == 1 {
+            self.tick_notify.notify();
+        }
+    }
+
+    /// Waits until a partition needs a tick, and then for one [`TICK`]. Takes all partitions that need one by then.
+    pub(super) async fn next_tick(&self) -> BTreeSet<PartitionId> {
+        self.tick_notify.wait_until(|| (!self.needs_tick.borrow().is_empty()).then_some(())).await;
+        self.context.io.sleep(TICK).await;
+        self.needs_tick.take()
+    }
+}
+
+/// Records whether consumers can read a replicated partition. Returns true if that has changed.
+fn update_readability(partition: &mut Partition) -> bool {
+    let is_readable = partition.epoch_if_readable().is_some();
+    let has_offsets = partition.check_offsets_available() == ErrorCode::None;
+    let has_changed = partition.replicated.as_mut().is_some_and(|it| it.update_readability(is_readable, has_offsets));
+    if planted!(LostMarkOfLeaderChange) {
+        return false;
+    }
+    has_changed
+}

@@ -222,8 +222,31 @@ fn planted_bugs_of_tiered_storage_are_found_by_scenarios() {
 }
 
 #[test]
+fn planted_bugs_of_remote_reads_are_found_by_scenarios() {
+    use crate::wire::tiered::reads;
+    assert_detected(&[
+        (Bug::FetchEvictsOwnBlock, reads::a_fetch_does_not_evict_the_block_that_it_is_about_to_read, "its own block"),
+        (Bug::FailuresOutliveLoad, reads::an_outage_is_forgotten_after_a_successful_load, "the old outage"),
+        (Bug::OutageCountsAsLoss, reads::one_miss_after_an_outage_is_no_lost_object, "counts as a loss"),
+    ]);
+}
+
+#[test]
+fn planted_bugs_of_restores_are_found_by_scenarios() {
+    use crate::replicated::tiered::restore::scenarios as restore;
+    assert_detected(&[
+        (Bug::RegistryRestartsIds, restore::a_restore_without_schemas_reuses_no_id, "names two schemas"),
+        (
+            Bug::FirstUploadLooksLikeLostManifest,
+            restore::unfinished_first_uploads_do_not_look_like_a_lost_manifest,
+            "has never had a manifest",
+        ),
+    ]);
+}
+
+#[test]
 fn planted_bugs_of_mirroring_are_found_by_scenarios() {
-    use crate::replicated::mirrored::scenarios as mirror;
+    use crate::replicated::mirrored::{hostile, scenarios as mirror};
     const DIFFERS: &str = "the copy differs";
     assert_detected(&[
         (Bug::MirrorAppendsAfterStaleCheck, mirror::pause_during_an_append, DIFFERS),
@@ -243,6 +266,12 @@ fn planted_bugs_of_mirroring_are_found_by_scenarios() {
         (Bug::MirrorPromotesOnOldWatermark, mirror::promote_during_writes, "the tail is lost"),
         (Bug::MirrorAttachesBeyondCut, mirror::fail_back, "the attach has the wrong result"),
         (Bug::MirrorLooksUpSourceEpoch, mirror::ask_for_a_source_epoch, "reads the log again"),
+        (Bug::FollowerRejectsPartialFiller, mirror::start_a_follower_inside_a_filler, "offset gaps may occur only"),
+        (
+            Bug::MirrorStopsWithoutTopicId,
+            hostile::topic_that_is_recreated_during_the_epoch_check_has_not_diverged,
+            "left: Diverged",
+        ),
     ]);
 }
 

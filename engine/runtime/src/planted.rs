@@ -141,6 +141,9 @@ pub enum Bug {
     RecycleBeforeSegmentFlush,
     /// Deliberate bug: a recovery checkpoint counts data as stored in a segment before that data is flushed.
     CheckpointAheadOfFlush,
+    /// Deliberate bug: a checkpoint that is under way repeats a segment flush that has failed in another task, and
+    /// takes the success as proof that the data is durable.
+    CheckpointAfterFailedFlush,
     /// Deliberate bug: the broker serves requests before the data that recovery read and rewrote is flushed.
     ServeBeforeRecoveryFlush,
     /// Deliberate bug: consumers can read up to the log end offset instead of the high watermark.
@@ -209,6 +212,13 @@ pub enum Bug {
     /// Deliberate bug: if a crash interrupts a log's move between disks and leaves two directories, startup picks the
     /// old one.
     OlderDirectoryWins,
+    /// Deliberate bug: a moved log's old directory stays on its disk if its removal meets a shortage of descriptors.
+    OldDirectoryRemovalNotRetried,
+    /// Deliberate bug: a read returns no batches if compaction has removed the last segment, although the log continues
+    /// in the tail.
+    ReadEndsAtRemovedSegment,
+    /// Deliberate bug: a corrupt extent stays at the end of its segment's file after a truncation of its offsets.
+    TruncationKeepsCorruptExtent,
     /// Deliberate bug: journal replay ignores a truncation and restores the truncated records.
     TruncationForgottenByReplay,
     /// Deliberate bug: a log truncation removes too much. Consecutive batches in a segment share one checksum, and the
@@ -732,6 +742,18 @@ pub enum Bug {
     MirrorAttachesBeyondCut,
     /// Deliberate bug: a consumer's leader epoch of the source is looked up in the local log (M23).
     MirrorLooksUpSourceEpoch,
+    /// Deliberate bug: a mirror trusts a time of completeness that is in the future, so a long absence looks like none
+    /// after its clock has gone back (M12).
+    MirrorTrustsFutureTime,
+    /// Deliberate bug: a mirror stops a partition whose log ends with a skip if the source does not know the skip's
+    /// leader epoch (M10).
+    MirrorRequiresEpochOfSkip,
+    /// Deliberate bug: a mirror stops a partition as diverged without confirming that the source's answer was about the
+    /// same topic id (M10).
+    MirrorStopsWithoutTopicId,
+    /// Deliberate bug: a follower whose log starts inside a mirror's filler takes the rest of the filler for missing
+    /// batches, and aborts.
+    FollowerRejectsPartialFiller,
     /// Deliberate bug: the leader of `_schemas` appends a change although the log has grown since it was read.
     RegistryAppendsWithoutCondition,
     /// Deliberate bug: the schema registry does not store the next id, so it reuses an id that compaction has removed.
@@ -740,10 +762,23 @@ pub enum Bug {
     RegistryAnswersWithoutCatchingUp,
     /// Deliberate bug: a broker reports that `_schemas` does not exist without asking the controller.
     RegistryTrustsStaleMetadata,
+    /// Deliberate bug: the schema registry begins with id 1 in a cluster that has restored or mirrored records without
+    /// their schemas (G11).
+    RegistryRestartsIds,
     /// Deliberate bug: an initial voter forms a cluster without asking the other bootstrap servers (F10).
     BootstrapWithoutWitnesses,
     /// Deliberate bug: a consumer gets evicted records only if it fetches again before the loaded block expires (TS19).
     SlowConsumerMissesBlock,
+    /// Deliberate bug: the loads of a fetch evict a cached block that the same fetch is about to read (TS19).
+    FetchEvictsOwnBlock,
+    /// Deliberate bug: a successful load does not end the series of failures of its offset, so a later reader gets an
+    /// error at the first new failure (TS22).
+    FailuresOutliveLoad,
+    /// Deliberate bug: the failures of an outage count as evidence that an object is lost (TS22).
+    OutageCountsAsLoss,
+    /// Deliberate bug: the objects of an unfinished first upload in a restored cluster look like those of a lost
+    /// manifest, so the next restore freezes the partition (TS26).
+    FirstUploadLooksLikeLostManifest,
     /// Deliberate bug: switching tiering off keeps the remote end, although the objects are deleted (TS23).
     SwitchOffKeepsEnd,
     /// Deliberate bug: a frozen partition evicts segments (TS25).

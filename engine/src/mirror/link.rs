@@ -279,6 +279,10 @@ impl Link {
     async fn confirm_stops(&mut self, connection: &mut SourceConnection, stops: Vec<(Key, Stop)>) -> Result<()> {
         let metadata = connection.metadata(&stops.iter().map(|(key, _)| &*key.0).collect()).await?;
         for (key, stop) in stops {
+            if planted!(MirrorStopsWithoutTopicId) {
+                self.interrupt(&key, Interruption::Failed(Failure::Stop(stop)));
+                continue;
+            }
             let failure = match metadata.topics.get(&*key.0) {
                 Some(Ok(topic)) if topic.is_topic(self.partitions[&key].source_id) => Failure::Stop(stop),
                 _ => Failure::Retry("the topic has changed on the source"),

@@ -173,6 +173,9 @@ impl PartitionCopy {
         if self.stage == Stage::Unchecked {
             check_attachment(log, position)?;
             self.ends_with_skip = log.end == position.skipped_end;
+            if planted!(MirrorRequiresEpochOfSkip) {
+                self.ends_with_skip = false;
+            }
             let epoch = position.last_epoch(log.end, log.last_leader_epoch);
             if (0..epoch).contains(&self.source_epoch) {
                 return Err(Failure::Retry("the source reports an older leader epoch than that of the copied records"));
@@ -322,7 +325,10 @@ impl PartitionCopy {
     /// Returns the last time at which the log was empty or complete, or 0. A time in the future proves nothing: the
     /// clock has gone back since, or was another leader's. A small difference between clocks is tolerated.
     fn completeness(&self, local: &Local<'_>) -> Completeness {
-        let latest_ms = local.now_ms.saturating_add(local.log.delete_retention_ms.unwrap_or(0) / 8);
+        let mut latest_ms = local.now_ms.saturating_add(local.log.delete_retention_ms.unwrap_or(0) / 8);
+        if planted!(MirrorTrustsFutureTime) {
+            latest_ms = i64::MAX;
+        }
         let stored = Completeness { ms: local.position.complete_ms, empty_epoch: local.position.empty_epoch };
         let caught_up = Completeness { ms: local.caught_up_ms, empty_epoch: None };
         let times = [self.empty, stored, caught_up].into_iter().filter(|time| time.ms <= latest_ms);

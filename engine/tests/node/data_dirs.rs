@@ -478,6 +478,36 @@ fn concurrent_moves_do_not_overfill_target() {
     assert_eq!([0, 1].map(|partition| broker.offset_at(partition, -1, false).offset), [60, 60]);
 }
 
+#[test]
+fn move_removes_its_old_directory_after_a_descriptor_shortage() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    let start = |dirs: &[&str]| Broker::start(world.clone(), node, config(dirs, 0), PARTITIONS, &[]);
+    let broker = start(&["/one"]);
+    append_to_all(&broker, 0..1);
+    broker.stop();
+    let broker = start(&["/one", "/two"]);
+    let old_dir = Path::new("/one/t-0");
+    let has_old_dir = || world.files(node).iter().any(|(path, _)| path.starts_with(old_dir));
+    world.fail_path_changes(node, old_dir, Some(libc::EMFILE));
+    let id = broker.id(0);
+    broker.block_on(move |core| async move { core.request(core.shard_of(id), Request::MoveLogs(vec![(id, 1)])).await });
+    world.run_for(Duration::from_secs(10));
+    assert!(partitions_in(&world, node, "/two") == 1 && has_old_dir(), "the shortage must hold up only the removal");
+    world.fail_path_changes(node, old_dir, None);
+    world.run_for(Duration::from_secs(10));
+    assert!(!has_old_dir(), "the old directory is left behind");
+    assert_all_readable(&broker, 1);
+}
+
+#[cfg(feature = "planted")]
+#[test]
+#[should_panic(expected = "the old directory is left behind")]
+fn planted_removal_without_a_retry_is_found() {
+    engine_runtime::planted::plant(Some(engine_runtime::planted::Bug::OldDirectoryRemovalNotRetried));
+    move_removes_its_old_directory_after_a_descriptor_shortage();
+}
+
 #[cfg(feature = "planted")]
 #[test]
 fn planted_bugs_are_found() {

@@ -685,16 +685,6 @@ fn planted_bugs_are_found() {
 }
 
 #[test]
-fn checkpoint_distrusts_flush_after_concurrent_flush_failure() {
-    run_seed(19, 8);
-}
-
-#[test]
-fn read_skips_fully_compacted_last_segment() {
-    run_seed(119, 8);
-}
-
-#[test]
 fn logs_match_reference_model() {
     let setting = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let (first, seeds) = (setting("SEED").unwrap_or(0), setting("SEEDS").unwrap_or(SEEDS));

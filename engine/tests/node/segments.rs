@@ -10,7 +10,7 @@ use engine::inspect;
 use engine::node::NodeConfig;
 use engine_metadata::metadata::Settings;
 use engine_runtime::io::Class;
-use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_runtime::io::sim::{CrashKind, FaultClass, Faults, NodeId, World};
 use engine_storage::shard::message::{ProducePart, Read, Reply, Request, Verification};
 use wire::protocol::ErrorCode;
 use wire::record::{BatchBuilder, Codec, batches};
@@ -243,6 +243,32 @@ fn small_segments_are_merged_across_empty_ones() {
     assert!(segments <= 4, "ten small records and two large ones are in {segments} segments");
 }
 
+/// A truncation makes a sealed segment the last one, and compaction then removes all of its records.
+#[test]
+fn read_skips_fully_compacted_last_segment() {
+    let broker = started(&[], &[SMALL_SEGMENTS]);
+    append_large(&broker, b"a");
+    append(&broker, b"a", None);
+    append_large(&broker, b"b");
+    wait(&broker, 1_000);
+    let reply = broker.request(Request::Truncate(vec![(broker.id(0), 2)]));
+    assert!(matches!(&reply, Reply::Truncate(ends) if *ends == [Ok(2)]), "{reply:?}");
+    COMPACT.iter().for_each(|(name, value)| broker.set_topic_config(name, value));
+    wait(&broker, 20_000);
+    assert!(files(&broker.world, broker.node, "log").is_empty(), "compaction must have removed the segment");
+    append(&broker, b"c", Some(b"v"));
+    assert_eq!(broker.offset_at(0, -2, false).offset, 0);
+    assert_eq!(offsets(&broker), Ok(vec![2]), "the read must continue in the tail");
+}
+
+#[cfg(feature = "planted")]
+#[test]
+#[should_panic(expected = "the read must continue in the tail")]
+fn planted_end_of_a_read_at_a_removed_segment_is_found() {
+    engine_runtime::planted::plant(Some(engine_runtime::planted::Bug::ReadEndsAtRemovedSegment));
+    read_skips_fully_compacted_last_segment();
+}
+
 /// Compaction K2: a pass records its range before it removes anything, so a later truncation cannot lose a key.
 #[test]
 fn truncation_during_compaction_loses_no_key() {
@@ -425,6 +451,53 @@ fn pass_cancelled_by_topic_deletion_is_not_a_failure() {
     broker.delete_topic();
     wait(&broker, 10_000);
     assert_eq!(uncleanable(&broker), 0);
+}
+
+/// A truncation flushes the active segment. That flush fails while a checkpoint waits to flush the same segment.
+#[test]
+fn checkpoint_distrusts_flush_after_concurrent_flush_failure() {
+    let has_hit_flush = (0..8).any(fail_truncation_during_checkpoint);
+    assert!(has_hit_flush, "one of the truncation's first disk operations must be the flush");
+}
+
+/// Stalls the disk operation number `nth` of a truncation, starts a checkpoint, and lets the operation fail. Checks
+/// that the first record survives a power loss. Returns true if the operation was a flush that has lost data.
+fn fail_truncation_during_checkpoint(nth: u64) -> bool {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    let broker = Broker::start(world.clone(), node, config(&[]), 2, &[]);
+    let mut batch = BatchBuilder::new();
+    batch.append(0, None, Some(b"v"), &[]);
+    assert_eq!(broker.append_one(broker.id(1), &batch), ErrorCode::None);
+    append_large(&broker, b"ab");
+    wait(&broker, 10_000);
+
+    let failing = world.disk_operations(node) + nth;
+    world.fail_operations(node, failing..failing + 1, libc::EIO);
+    let core = broker.core.clone();
+    let truncation = Request::Truncate(vec![(broker.id(0), 1)]);
+    broker.core.io().spawn(Class::Foreground, async move { drop(core.request(0, truncation).await) });
+    assert!(world.run_until(Duration::from_secs(1), || world.disk_operations(node) >= failing));
+    world.hang_disks(node, Duration::from_secs(2));
+    assert!(world.run_until(Duration::from_secs(1), || world.disk_operations(node) > failing));
+    world.hang_disks(node, Duration::ZERO);
+    // A checkpoint follows the truncation of the other partition.
+    broker.request(Request::Truncate(vec![(broker.id(1), 0)]));
+    wait(&broker, 5_000);
+    let has_lost_data = world.coverage().count(FaultClass::SyncErrorDropped) > 0;
+
+    world.crash(node, CrashKind::PowerLoss);
+    let broker = Broker::start(world, node, config(&[]), 2, &[]);
+    assert_eq!(offsets(&broker).map(|all| all.first().copied()), Ok(Some(0)), "an acknowledged record is lost");
+    has_lost_data
+}
+
+#[cfg(feature = "planted")]
+#[test]
+#[should_panic(expected = "an acknowledged record is lost")]
+fn planted_checkpoint_after_a_failed_flush_is_found() {
+    engine_runtime::planted::plant(Some(engine_runtime::planted::Bug::CheckpointAfterFailedFlush));
+    checkpoint_distrusts_flush_after_concurrent_flush_failure();
 }
 
 /// Truncation T2: a truncation stays in effect even if its commit group is corrupt.

@@ -12,7 +12,7 @@ use engine_runtime::io::Class;
 use engine_runtime::io::buffer::copied_bytes;
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
-use engine_storage::shard::message::{Produce, ProducePart, Read};
+use engine_storage::shard::message::{Produce, ProducePart, Read, Reply, Request};
 use wire::protocol::ErrorCode;
 use wire::record::{BatchBuilder, BatchView, batches};
 
@@ -285,6 +285,40 @@ fn corrupt_extent_loses_only_its_own_batches() {
         }
         world.crash(node, CrashKind::PowerLoss);
     }
+}
+
+/// A follower truncates the offsets of a corrupt last extent in order to replicate them again.
+#[test]
+fn truncation_removes_a_corrupt_extent_from_its_file() {
+    let broker = new_broker(1, BypassPolicy::MinBatch(1), 1, &[]);
+    let mut batch = BatchBuilder::new();
+    batch.append(0, None, Some(&[1; 40_000]), &[]);
+    (0..10).for_each(|_| assert_eq!(broker.append_one(broker.id(0), &batch), ErrorCode::None));
+    let Broker { world, node, .. } = broker;
+    world.crash(node, CrashKind::Kill);
+    let path = std::path::Path::new("/data/t-0/00000000000000000000.log");
+    let content = || world.file_content(node, path).expect("the segment exists");
+    let intact_bytes = 9 * batch.finish().len();
+    let mut corrupt = content();
+    corrupt[intact_bytes + 1_000] ^= 1;
+    world.put_file(node, path, &corrupt);
+
+    let broker = start(world.clone(), node, BypassPolicy::MinBatch(1), 1, &[]);
+    world.run_for(Duration::from_secs(10));
+    assert!(content().len() > intact_bytes, "recovery must keep the only copy of the extent");
+    let reply = broker.request(Request::Truncate(vec![(broker.id(0), 9)]));
+    assert!(matches!(&reply, Reply::Truncate(ends) if *ends == [Ok(9)]), "{reply:?}");
+    assert_eq!(broker.append_one(broker.id(0), &batch), ErrorCode::None);
+    world.run_for(Duration::from_secs(10));
+    assert_eq!(content().len(), intact_bytes, "the corrupt extent is still in its file");
+}
+
+#[cfg(feature = "planted")]
+#[test]
+#[should_panic(expected = "the corrupt extent is still in its file")]
+fn planted_truncation_that_keeps_a_corrupt_extent_is_found() {
+    engine_runtime::planted::plant(Some(engine_runtime::planted::Bug::TruncationKeepsCorruptExtent));
+    truncation_removes_a_corrupt_extent_from_its_file();
 }
 
 #[test]

@@ -288,7 +288,11 @@ impl State {
         let unclean_epoch = then.filter(|it| it.cluster == now.cluster).map_or(-1, |it| it.unclean_epoch);
         let elections = blocks(i64::from(now.unclean_epoch) - i64::from(unclean_epoch));
         let restores = blocks(self.restores.saturating_sub(counter.map_or(0, |it| it.restores)).saturating_abs());
-        let restores = if next == 1 && restores == 0 { blocks(page.generation) } else { restores };
+        let mut generation = page.generation;
+        if planted!(RegistryRestartsIds) {
+            generation = 0;
+        }
+        let restores = if next == 1 && restores == 0 { blocks(generation) } else { restores };
         let has_failed_over = now.failover_ms != 0 && then.is_none_or(|it| it.failover_ms != now.failover_ms);
         next.saturating_add((elections + restores + i64::from(has_failed_over)) * SKIPPED_IDS)
     }

@@ -1,7 +1,7 @@
 //! Mirroring: the requests that all tests send, scenarios for single rules, and a hostile source. The seeded test is
 //! [`super::combined::mirrored`].
 
-mod hostile;
+pub(crate) mod hostile;
 mod pair;
 pub(crate) mod scenarios;
 

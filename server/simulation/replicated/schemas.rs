@@ -221,7 +221,7 @@ impl Node {
     }
 
     /// Returns the version and the id, or `None` if the registry is unavailable.
-    async fn register(&self, ledger: &RefCell<Ledger>, subject: &str, text: &str) -> Option<(i64, i64)> {
+    pub(super) async fn register(&self, ledger: &RefCell<Ledger>, subject: &str, text: &str) -> Option<(i64, i64)> {
         let reply = self.request("POST", &format!("/subjects/{subject}/versions"), json!({ "schema": text })).await;
         let reply = reply.inspect_err(|error| assert_eq!(error.status(), 503, "{error}")).ok()?;
         let number = |name: &str| reply[name].as_i64().expect("the reply has the field");

@@ -18,4 +18,4 @@ pub(crate) mod share_groups;
 mod shared_reads;
 mod streams_groups;
 pub(crate) mod subscriptions;
-mod tiered;
+pub(crate) mod tiered;

@@ -1,7 +1,7 @@
 //! Tiered storage on a simulated broker: slow consumers, lookups by time, and a store that refuses some requests.
 
 mod lookups;
-mod reads;
+pub(crate) mod reads;
 mod refusals;
 
 use std::time::Duration;

@@ -119,7 +119,7 @@ impl Bug {
 
     /// The deliberate bugs that show only with retention, compaction, truncation or a log move between disks. The
     /// engine's node tests enable them.
-    pub const LOG_BUGS: [Bug; 41] = [
+    pub const LOG_BUGS: [Bug; 45] = [
         Bug::StartAheadOfJournal,
         Bug::TombstoneBeforeItsHorizon,
         Bug::CompactedBeforeFlush,
@@ -161,6 +161,10 @@ impl Bug {
         Bug::LostMarkerForgotten,
         Bug::ShortFileIsTornEnd,
         Bug::DirectoryTakenByName,
+        Bug::CheckpointAfterFailedFlush,
+        Bug::OldDirectoryRemovalNotRetried,
+        Bug::ReadEndsAtRemovedSegment,
+        Bug::TruncationKeepsCorruptExtent,
     ];
 
     /// The deliberate bugs in general broker code, which belong to none of the more specific `*_BUGS` lists.

@@ -322,9 +322,17 @@ fn the_source_need_not_know_the_epoch_of_a_skip() {
         assert_eq!(copy.next(&log_to(10), &position), Ok(Next::EpochEnd(SOURCE_EPOCH)));
         copy.on_epoch_end(&log_to(10), SOURCE_EPOCH, (SOURCE_EPOCH - 1, end))
     };
-    assert_eq!(check(10, 10), Ok(()));
+    assert_eq!(check(10, 10), Ok(()), "the source may have written nothing in the epoch of the skip");
     assert_stops(check(10, 9), StopReason::Diverged, "ends at offset 9");
     assert_stops(check(9, 10), StopReason::Diverged, "ends at offset 10");
+}
+
+#[cfg(feature = "planted")]
+#[test]
+#[should_panic(expected = "nothing in the epoch of the skip")]
+fn planted_check_of_the_epoch_of_a_skip_is_found() {
+    engine_runtime::planted::plant(Some(engine_runtime::planted::Bug::MirrorRequiresEpochOfSkip));
+    the_source_need_not_know_the_epoch_of_a_skip();
 }
 
 #[test]
@@ -395,6 +403,27 @@ fn an_attached_log_must_exceed_neither_the_cut_nor_its_epoch() {
     assert_stops(attached(10, LOCAL_EPOCH - 1), StopReason::Diverged, "attached log");
 }
 
+/// M12: after the clock has gone back, a long absence must not look like none.
+#[test]
+fn a_time_of_completeness_in_the_future_counts_as_too_old() {
+    let plan = |ahead_ms: i64, records: &[u8]| {
+        let position = Position { complete_ms: NOW_MS + ahead_ms, ..current_position() };
+        copying().plan(&local(compacted_log(), &position), &response(0, 100, records))
+    };
+    for records in [batch(11..13), compacted(10..13, 2), compacted(10..13, 0)] {
+        assert!(plan(RETENTION_MS / 8, &records).is_ok());
+        assert_stops(plan(RETENTION_MS, &records), StopReason::MissedCompaction, "tombstone");
+    }
+}
+
+#[cfg(feature = "planted")]
+#[test]
+#[should_panic(expected = "expected a stop for MissedCompaction")]
+fn planted_trust_in_a_future_time_is_found() {
+    engine_runtime::planted::plant(Some(engine_runtime::planted::Bug::MirrorTrustsFutureTime));
+    a_time_of_completeness_in_the_future_counts_as_too_old();
+}
+
 #[test]
 fn compaction_stops_a_partition_that_has_been_behind_for_too_long() {
     let plan = |behind_ms: i64, records: &[u8]| {
@@ -403,8 +432,6 @@ fn compaction_stops_a_partition_that_has_been_behind_for_too_long() {
     };
     for records in [batch(11..13), compacted(10..13, 2), compacted(10..13, 0)] {
         assert!(plan(RETENTION_MS / 2, &records).is_ok());
-        assert!(plan(-RETENTION_MS / 8, &records).is_ok());
-        assert_stops(plan(-RETENTION_MS, &records), StopReason::MissedCompaction, "tombstone");
         assert_stops(plan(RETENTION_MS / 2 + 1, &records), StopReason::MissedCompaction, "tombstone");
     }
     let whole = batch(10..13);

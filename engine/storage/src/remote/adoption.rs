@@ -38,6 +38,9 @@ impl Listing {
 
     /// Like [`Listing::next_sequence`], for a pointer without a manifest.
     pub fn next_empty_sequence(&self, current: u64) -> u64 {
+        if planted!(FirstUploadLooksLikeLostManifest) {
+            return self.next_sequence(current);
+        }
         self.next_sequence(current).checked_next_multiple_of(EMPTY_SEQUENCE_STEP).unwrap_or(u64::MAX)
     }
 

@@ -282,6 +282,9 @@ impl RemoteReader {
             let key = (*id, pointer.generation, *offset);
             // The loads for the other positions must not evict a block that this fetch is about to read.
             self.with_block(key, |block| {
+                if planted!(FetchEvictsOwnBlock) {
+                    return;
+                }
                 block.progress = block.progress.min(Progress::Unread);
                 block.last_use = io.now();
             });
@@ -451,7 +454,7 @@ impl RemoteReader {
             self.wasted.borrow_mut().remove(&key);
             io.sleep_until(self.record_failure(key, began, error)).await;
         } else {
-            self.failures.borrow_mut().remove(&key);
+            self.end_failures(key);
         }
         self.end_load(key);
         // An oversized block must not wait for the periodic expiry, because other cores may need its permit.
@@ -474,6 +477,9 @@ impl RemoteReader {
     fn record_failure(&self, key: Key, began: Instant, error: StoreError) -> Instant {
         let io = self.client.io();
         let mut all = self.failures.borrow_mut();
+        if planted!(OutageCountsAsLoss) {
+            all.entry(key).and_modify(|it| it.error = error.clone());
+        }
         let series = all.remove(&key).filter(|it| it.error.kind.is_object_lost() == error.kind.is_object_lost());
         let (began, count, mut backoff) =
             series.map_or((began, 0, Backoff::default()), |it| (it.began, it.count, it.backoff));
@@ -486,6 +492,14 @@ impl RemoteReader {
         }
         self.changed.notify();
         backoff.until
+    }
+
+    /// Ends the series of failures of `key`, because a load has succeeded.
+    fn end_failures(&self, key: Key) {
+        if planted!(FailuresOutliveLoad) {
+            return;
+        }
+        self.failures.borrow_mut().remove(&key);
     }
 
     /// Starts loading the blocks after the one with the offset of `key`. A failure is left to the read that needs them.

@@ -1,6 +1,6 @@
-//! A hostile source: a relay in front of a real broker changes its responses.
+//! A hostile source: a relay in front of a real broker changes its responses, or delays a request.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
 
@@ -31,6 +31,8 @@ enum Tampering {
     Noise(u64),
     /// Lists a group whose id only Kafka accepts.
     LongGroupId,
+    /// Holds OffsetForLeaderEpoch requests back until the tampering changes.
+    HeldEpochCheck,
 }
 
 async fn read_frame(stream: &Stream, buffer: &mut BytesMut) -> Option<Bytes> {
@@ -71,6 +73,7 @@ struct Relay {
     address: SocketAddr,
     upstream: SocketAddr,
     tampering: RefCell<Tampering>,
+    has_held_request: Cell<bool>,
     rng: RefCell<TestRng>,
 }
 
@@ -84,6 +87,7 @@ impl Relay {
             address: SocketAddr::new(pair.world.address(node), PORT),
             upstream: pair.source.cluster.address,
             tampering: RefCell::new(Tampering::None),
+            has_held_request: Cell::new(false),
             rng: RefCell::new(TestRng::new(seed, 0)),
         });
         relay.io.spawn(Class::Foreground, relay.clone().accept());
@@ -116,6 +120,12 @@ impl Relay {
         loop {
             let request = read_frame(&client, &mut requests).await?;
             let header = RequestHeader::decode(&mut Decoder::new(&request)).expect("the header decodes");
+            while header.api_key == ApiKey::OffsetForLeaderEpoch
+                && matches!(*self.tampering.borrow(), Tampering::HeldEpochCheck)
+            {
+                self.has_held_request.set(true);
+                self.io.sleep(ms(10)).await;
+            }
             broker.write(framed(&request)).await.ok()?;
             let mut body = read_frame(&broker, &mut responses).await?.to_vec();
             while let Some(at) = body.windows(real.len()).position(|bytes| bytes == real) {
@@ -172,6 +182,21 @@ fn group_with_a_long_id_is_reported() {
     pair.mirror.sync();
     relay.tampering.replace(Tampering::None);
     pair.mirror.wait_for("the end of the problem", |status| status.problems.is_empty());
+}
+
+/// M10: OffsetForLeaderEpoch has only the topic's name, so the new topic answers with its shorter log.
+#[test]
+pub(crate) fn topic_that_is_recreated_during_the_epoch_check_has_not_diverged() {
+    let (pair, relay) = Relay::start(1);
+    pair.mirror.set_paused(true);
+    relay.tampering.replace(Tampering::HeldEpochCheck);
+    pair.mirror.set_paused(false);
+    assert!(pair.world.run_until(ms(10_000), || relay.has_held_request.get()), "the mirror checks no epoch");
+    pair.source.delete_topic();
+    pair.source.create_topic(TOPIC, &[1], &[]);
+    pair.source.produce(3);
+    relay.tampering.replace(Tampering::None);
+    assert_eq!(pair.mirror.wait_for_stop(), StopReason::TopicRecreated);
 }
 
 #[test]

@@ -25,6 +25,7 @@ use wire::protocol::messages::delete_groups::{DeleteGroupsRequest, DeleteGroupsR
 use wire::protocol::messages::delete_records::{
     DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsResponse, DeleteRecordsTopic,
 };
+use wire::protocol::messages::delete_topics::DeleteTopicsRequest;
 use wire::protocol::messages::end_txn::{EndTxnRequest, EndTxnResponse};
 use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
 use wire::protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
@@ -153,6 +154,14 @@ impl Side {
         self.retry("a topic", async move |router| {
             let reply = router.request_any(request.clone(), 7).await?;
             require(reply.message::<CreateTopicsResponse<'_>>().topics[0].error_code == 0)
+        });
+    }
+
+    pub(super) fn delete_topic(&self) {
+        self.retry("a deletion", async |router| {
+            let topic_names = vec![TOPIC.into()];
+            let request = DeleteTopicsRequest { topic_names, timeout_ms: 2_500, ..Default::default() };
+            router.request_any(request, 5).await.map(drop)
         });
     }
 

@@ -5,7 +5,6 @@ use engine_metadata::metadata::mirrors::StopReason;
 use engine_runtime::io::sim::CrashKind;
 use engine_runtime::limits::DELETION_STEP_BYTES;
 use wire::protocol::ErrorCode;
-use wire::protocol::messages::delete_topics::DeleteTopicsRequest;
 use wire::protocol::messages::describe_producers::{DescribeProducersRequest, DescribeProducersResponse, TopicRequest};
 use wire::protocol::messages::offset_for_leader_epoch::{
     OffsetForLeaderEpochRequest, OffsetForLeaderEpochResponse, OffsetForLeaderPartition, OffsetForLeaderTopic,
@@ -35,6 +34,7 @@ scenarios! {
     share_a_small_response,
     send_a_marker_to_a_copy,
     follow_the_log_start,
+    start_a_follower_inside_a_filler,
     skip_an_open_transaction,
     elect_an_unclean_source_leader,
     recreate_the_source_topic,
@@ -133,6 +133,29 @@ pub(crate) fn follow_the_log_start() {
     assert_eq!(pair.mirror.status().skipped_offsets, 0);
 }
 
+/// M4, M6: the copy has a filler for a gap in the source's log, and starts inside that filler. The copy is not
+/// compacted.
+pub(crate) fn start_a_follower_inside_a_filler() {
+    let pair = Pair::start(1, 3);
+    let configs = [("cleanup.policy", "compact"), ("segment.ms", "500"), ("min.cleanable.dirty.ratio", "0.01")];
+    pair.source.create_topic(TOPIC, &[1], &configs);
+    pair.source.send(TOPIC, pair.source.batch((-1, -1), "kept", Some(1)), false).expect("the topic is writable");
+    pair.source.produce(10);
+    let has_gap = (0..30).any(|_| {
+        pair.world.run_for(ms(600));
+        pair.source.produce(1);
+        pair.source.read(TOPIC).batches.range(1..10).next().is_none()
+    });
+    assert!(has_gap, "the source has not compacted its log");
+    pair.source.set_config("cleanup.policy", "delete");
+    assert_eq!(pair.source.delete_records(5), ErrorCode::None);
+    pair.mirror.create_mirror(settings(".*"));
+    pair.mirror.move_to(&[1]);
+    pair.assert_equal(TOPIC);
+    pair.mirror.move_to(&[2]);
+    pair.assert_equal(TOPIC);
+}
+
 /// M7: the source deletes a transaction's marker before the mirror has it.
 pub(crate) fn skip_an_open_transaction() {
     let pair = Pair::in_sync(&[]);
@@ -175,7 +198,7 @@ pub(crate) fn recreate_the_source_topic() {
     pair.source.delete_records(10);
     pair.assert_equal(TOPIC);
     pair.mirror.set_paused(true);
-    delete_topic(&pair.source);
+    pair.source.delete_topic();
     pair.source.create_topic(TOPIC, &[1], &[]);
     pair.source.produce(20);
     pair.mirror.set_paused(false);
@@ -186,20 +209,13 @@ pub(crate) fn recreate_the_source_topic() {
     pair.mirror.wait_for("a problem", |status| status.problems.iter().any(|it| it.contains("new records")));
 }
 
-fn delete_topic(side: &Side) {
-    side.retry("a deletion", async |router| {
-        let request = DeleteTopicsRequest { topic_names: vec![TOPIC.into()], timeout_ms: 2_500, ..Default::default() };
-        router.request_any(request, 5).await.map(drop)
-    });
-}
-
 /// M13: consumers would get the old records a second time.
 #[test]
 fn deleted_topic_is_not_copied_again_after_its_failover() {
     let pair = Pair::in_sync(&[]);
     pair.mirror.act(Action::Failover(Some(vec![TOPIC.to_owned()])));
     pair.mirror.wait_for("the sealing", |status| status.partitions.writable == 1);
-    delete_topic(&pair.mirror);
+    pair.mirror.delete_topic();
     pair.world.run_for(ms(15_000));
     let image = pair.mirror.cluster.brokers()[0].image().expect("the broker runs");
     assert!(image.topic(TOPIC).is_none(), "the deleted topic has returned");

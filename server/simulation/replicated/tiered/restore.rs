@@ -8,7 +8,7 @@ use wire::protocol::messages::corelog_remote_storage::{CorelogRemoteStorageReque
 use crate::connection::ConnectionLost;
 use crate::replicated::Router;
 
-mod scenarios;
+pub(crate) mod scenarios;
 
 impl Brokers for Router {
     async fn call<T: DeserializeOwned>(&mut self, broker: Option<i32>, request: &RemoteRequest) -> Result<T, String> {

@@ -1,6 +1,7 @@
 //! A consumer gets its evicted records however seldom it fetches (TS19).
 
 use engine::node::remote_admin::{ManifestChoice, RemoteAdmin, RemoteRequest};
+use engine_runtime::io::Instant;
 use engine_runtime::io::sim::store::{StoreMethod, StoreMode};
 use wire::protocol::ErrorCode;
 use wire::protocol::messages::fetch::FetchRequest;
@@ -97,6 +98,27 @@ fn the_partitions_of_a_slow_consumer_take_turns_in_a_full_cache() {
 }
 
 #[test]
+pub(crate) fn a_fetch_does_not_evict_the_block_that_it_is_about_to_read() {
+    const PARTITIONS: i32 = 8;
+    const BATCHES: i64 = 4;
+    // The cache of a shard holds only one block.
+    let tiered = Tiered::with_memory(256 << 10);
+    tiered.create("old", PARTITIONS, EVICTED);
+    for partition in 0..PARTITIONS {
+        (0..BATCHES).for_each(|_| tiered.produce("old", partition, &[1], 4_000));
+    }
+    tiered.await_eviction("old", BATCHES);
+    let mut one_batch = fetch_request(&[("old", 0, 0)]);
+    one_batch.topics[0].partitions[0].partition_max_bytes = 6_000;
+    assert_eq!(tiered.fetch(one_batch).0[0].end, Some(1));
+    // The rest of the block stays cached, but becomes idle and therefore evictable.
+    tiered.broker.run_for(secs(8));
+    let positions = Vec::from_iter((0..PARTITIONS).map(|partition| ("old", partition, i64::from(partition == 0))));
+    let (fetched, _) = tiered.fetch(fetch_request(&positions));
+    assert!(fetched[0].end.is_some(), "the fetch has evicted its own block: {fetched:?}");
+}
+
+#[test]
 fn a_hung_store_hardly_delays_the_local_partitions_of_a_fetch() {
     let tiered = old_and_live();
     tiered.store.set_mode(StoreMode::Hung);
@@ -122,6 +144,42 @@ fn a_slow_consumer_learns_that_the_store_refuses_its_records() {
     tiered.store.set_refusal(None);
     tiered.broker.run_for(secs(20));
     assert_eq!(tiered.fetch(both()).0[1], Fetched { error: 0, end: Some(3) });
+}
+
+/// Returns a broker whose store has refused the records of `old` for so long that a fetch gets an error.
+fn after_long_outage() -> Tiered {
+    let tiered = old_and_live();
+    tiered.refuse(StoreMethod::Get, ".log.");
+    // An object counts as lost after eight failed loads.
+    for _ in 0..10 {
+        tiered.fetch(both());
+        tiered.broker.run_for(secs(20));
+    }
+    assert_eq!(tiered.fetch(both()).0[1].error, ErrorCode::KafkaStorageError.code());
+    tiered.store.set_refusal(None);
+    tiered.broker.run_for(secs(20));
+    tiered
+}
+
+/// TS22: the load succeeds after its fetch has returned, so no read ends the series of failures.
+#[test]
+pub(crate) fn an_outage_is_forgotten_after_a_successful_load() {
+    let tiered = after_long_outage();
+    tiered.store.set_mode(StoreMode::Slow(secs(1)));
+    assert_eq!(tiered.fetch(both()).0[1].end, None);
+    // The block expires unread.
+    tiered.broker.run_for(secs(90));
+    tiered.store.set_mode(StoreMode::Healthy);
+    tiered.refuse(StoreMethod::Get, ".log.");
+    assert_eq!(tiered.fetch(both()).0[1], Fetched { error: 0, end: None }, "the old outage still counts");
+}
+
+/// TS22: a single response can be wrong, so one miss does not prove that an object is lost.
+#[test]
+pub(crate) fn one_miss_after_an_outage_is_no_lost_object() {
+    let tiered = after_long_outage();
+    tiered.store.with_objects(Instant::default(), |all| all.retain(|name, _| !name.contains(".log.")));
+    assert_eq!(tiered.fetch(both()).0[1], Fetched { error: 0, end: None }, "one miss counts as a loss");
 }
 
 /// TS25: the rolled-back log has the store's leader epoch, but one batch in place of the store's two.

@@ -398,6 +398,9 @@ async fn read_with(
         let disk = plan_read(&log.borrow(), offset)
             .filter(|disk| disk.segment.size > 0 || offset >= log.borrow().compacted_end());
         let Some(disk) = disk else {
+            if planted!(ReadEndsAtRemovedSegment) {
+                break;
+            }
             // Compaction may have removed the last segment entirely. The log then continues in the tail until a new
             // segment has batches.
             let log = log.borrow();

@@ -152,6 +152,9 @@ impl Segments {
     /// Has the files of the last segment shortened to its size, if it is sealed and ends at offset `end`. Recovery leaves
     /// corrupt extents behind the end of such a segment. Returns true if the segment's metadata changed.
     pub(super) fn discard_bytes_after(&mut self, end: i64) -> bool {
+        if planted!(TruncationKeepsCorruptExtent) {
+            return false;
+        }
         let Some(last) = self.list.last_mut().filter(|last| last.sealed && last.end_offset == end) else {
             return false;
         };

@@ -251,6 +251,9 @@ impl LogReceiver {
                 gaps_end = gaps_end.max(earlier.last_offset() + 1);
             }
         }
+        if planted!(FollowerRejectsPartialFiller) {
+            gaps_end = append.bounds.holes;
+        }
         while log.log_end_offset() < append.to {
             let end = log.log_end_offset();
             let filler = &mut Vec::new();

@@ -711,7 +711,11 @@ impl Housekeeper {
         records.extend(self.for_each_log(open, self.store.descriptors.flushes, flush).await?);
         // Another task's flush of one of these segments may have failed meanwhile. A flush that succeeds after a failed
         // one does not prove durability.
-        if self.context.failure.is_set() {
+        let mut has_failed = self.context.failure.is_set();
+        if planted!(CheckpointAfterFailedFlush) {
+            has_failed = false;
+        }
+        if has_failed {
             return Err(io::Error::other("the disk has failed"));
         }
         let start = ReplayStart {

@@ -249,6 +249,9 @@ pub(in crate::shard) async fn remove_moved_dir(io: &Io, trash: &Trash, id: Parti
     if contents.metadata.belongs_to_other(id) {
         return Ok(());
     }
+    if planted!(OldDirectoryRemovalNotRetried) {
+        return remove_partition_dir(io, trash, data_dir, dir).await;
+    }
     let to_delete = pending_delete_path(io, data_dir);
     match retry_on_exhaustion(io, OPERATION, async || rename_for_deletion(io, dir, &to_delete).await).await? {
         true => {

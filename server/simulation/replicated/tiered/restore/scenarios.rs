@@ -1,6 +1,8 @@
 //! Scenarios in which three brokers lose all their disks.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use engine::node::remote_admin::RemoteRequest;
 use engine::node::remote_admin::procedure::{self, Brokers, Report};
@@ -23,6 +25,7 @@ use super::{restore, resume_retention, run_command};
 use crate::cluster::Cluster;
 use crate::connection::ConnectionLost;
 use crate::replicated::known::Topic::{self, Kept, Short};
+use crate::replicated::schemas::{Ledger, Node};
 use crate::replicated::scripted::{BROKER_RESOURCE, TOPIC_RESOURCE};
 use crate::replicated::{Router, addresses, broker_options, cluster_of, load, ms};
 
@@ -186,6 +189,16 @@ impl Site {
             };
             accepted(response.error_code).map(|()| [Kept, Short].map(offset))
         })
+    }
+
+    /// Registers a schema with a new registry. `ledger` checks that its id names no other schema.
+    fn register(&self, ledger: &Rc<RefCell<Ledger>>, text: &'static str) {
+        let addresses = addresses(&self.cluster);
+        let ledger = ledger.clone();
+        self.cluster.world.block_on(self.cluster.clients, move |io| async move {
+            let registry = Node::new(Router::new(io, addresses, TestRng::new(0, 0)), 1);
+            registry.register(&ledger, "orders", text).await.expect("the registry is available");
+        });
     }
 
     /// Fills both topics with nine records, commits offset 5 in both for three groups, and waits for the backups.
@@ -393,7 +406,7 @@ fn restored_defaults_spare_the_topics_and_the_configs_of_the_new_cluster() {
 }
 
 #[test]
-fn unfinished_first_uploads_do_not_look_like_a_lost_manifest() {
+pub(crate) fn unfinished_first_uploads_do_not_look_like_a_lost_manifest() {
     let site = Site::new([&[]; 3]);
     site.create(Kept, &[]);
     for _ in 0..2 {
@@ -402,7 +415,7 @@ fn unfinished_first_uploads_do_not_look_like_a_lost_manifest() {
         site.wait(5);
         assert!(site.store.with_objects(site.cluster.world.now(), |all| all.keys().any(|it| it.ends_with(".index"))));
         site.lose([&[]; 3]);
-        assert_eq!(site.run_command().problems, [""; 0]);
+        assert_eq!(site.run_command().problems, [""; 0], "the partition has never had a manifest");
     }
     site.upload(Kept, 1);
     site.upload(Kept, 1);
@@ -410,4 +423,19 @@ fn unfinished_first_uploads_do_not_look_like_a_lost_manifest() {
     site.lose([&[]; 3]);
     site.store.with_objects(site.cluster.world.now(), |all| all.retain(|name, _| !name.contains("manifest.")));
     assert!(site.run_command().problems.concat().contains("the manifest is lost"));
+}
+
+/// Schema registry G11: the last backup is older than the topic `_schemas`, but restored records can have schema ids.
+#[test]
+pub(crate) fn a_restore_without_schemas_reuses_no_id() {
+    let site = Site::new([&[]; 3]);
+    let ledger = Rc::default();
+    site.create(Kept, &[]);
+    site.upload(Kept, 1);
+    site.wait(3);
+    site.refuse(StoreMethod::Put, "");
+    site.register(&ledger, "lost");
+    site.lose([&[]; 3]);
+    assert_eq!(site.run_command().problems, [""; 0]);
+    site.register(&ledger, "new");
 }

@@ -148,22 +148,10 @@ impl<'a> Nemesis<'a> {
 
     pub(super) fn start_all(&mut self) {
         for broker in self.cluster.brokers().iter().filter(|it| !it.is_running()) {
-            // Only disk errors and a decommission may stop a broker. Any other cause would recur after a restart.
-            let is_disk_error = |reason: &&String| {
-                reason.contains("os error")
-                    || reason.contains("disk")
-                    || reason.contains("not cleanly")
-                    || reason.contains("write")
-                    || reason.contains("older copy")
-            };
-            let (id, failures) = (broker.node_id, broker.take_failures());
-            // If the id is freed at once, the node sees only that it is no longer registered.
-            let is_decommission = |reason: &&String| {
-                reason.contains("was decommissioned")
-                    || (reason.contains("no longer registered") && self.clients.decommissioned.borrow().contains(&id))
-            };
+            let id = broker.node_id;
+            let is_decommissioned = self.clients.decommissioned.borrow().contains(&id);
             assert_eq!(
-                failures.iter().find(|reason| !is_disk_error(reason) && !is_decommission(reason)),
+                broker.take_failures().iter().find(|reason| !may_stop_broker(reason, is_decommissioned)),
                 None,
                 "broker {id}, after {:?}",
                 self.tally
@@ -240,4 +228,22 @@ impl<'a> Nemesis<'a> {
         let ready: Vec<bool> = self.cluster.brokers().iter().map(Broker::is_ready).collect();
         format!("{} clients running, brokers ready: {ready:?}, {}", self.clients.running.get(), observed.join("; "))
     }
+}
+
+/// Returns true if `reason` is a disk error or a decommission. Any other cause of a stop would recur after a restart.
+/// `is_decommissioned` is true if the operator has requested the broker's decommission.
+fn may_stop_broker(reason: &str, is_decommissioned: bool) -> bool {
+    let is_disk_error = ["os error", "disk", "not cleanly", "write", "older copy"].iter().any(|it| reason.contains(it));
+    // If the id is freed at once, the node sees only that it is no longer registered.
+    let is_id_freed = is_decommissioned && reason.contains("no longer registered");
+    is_disk_error || reason.contains("was decommissioned") || is_id_freed
+}
+
+#[test]
+fn only_a_decommissioned_broker_may_lose_its_registration() {
+    let reason = "this process is no longer registered as broker 4: another process has taken that id, or the broker \
+                  was unregistered";
+    assert!(may_stop_broker(reason, true));
+    assert!(!may_stop_broker(reason, false));
+    assert!(!may_stop_broker("the metadata has a record that cannot be applied", true));
 }

@@ -16,7 +16,7 @@ use wire::record::batches;
 use wire::record::control::parse_marker;
 
 use super::features::Feature;
-use super::history::RecordId;
+use super::history::{History, RecordId};
 use super::membership::{CLASSIC_GROUP, CONSUMER_GROUP, GROUPS, Membership, STREAMS_GROUP};
 use super::producers::BULK_VALUE_BYTES;
 use super::workload::{EARLIEST, Phase, Target, Workload, record_ids, require};
@@ -104,20 +104,10 @@ fn check_partition(
         data.aborted_transactions.iter().flatten().map(|it| (it.producer_id, it.first_offset)).collect();
     let bytes: Vec<u8> = data.records.iter().flat_map(Records::slices).collect::<Vec<_>>().concat();
     let mut records = BTreeMap::new();
-    let mut first = offset;
+    let first = first_required_offset(&history, (id, offset), &bytes, workload.is_mirror.get(), workload.now_ms());
     let mut next = offset;
     for batch in batches(&bytes).map(|batch| batch.expect("the batch is complete")) {
-        let follows_gap = batch.base_offset() > next && history.is_compacted(id);
         next = batch.last_offset() + 1;
-        // A mirror covers the offsets that its source has deleted with a reset marker and fillers, and deletes those.
-        let is_cover = batch.record_count() == 0 || batch.producer_id() == i64::MAX;
-        // Its own compaction may remove the fillers first.
-        for end in [follows_gap.then(|| batch.base_offset()), is_cover.then_some(next)].into_iter().flatten() {
-            let end = if workload.is_mirror.get() { end } else { end.min(history.skipped_end(id)) };
-            if end > first && history.may_start_at(id, end, workload.now_ms()) {
-                first = end;
-            }
-        }
         let begun = (batch.producer_id(), 0)..=(batch.producer_id(), batch.last_offset());
         let is_aborted = batch.attributes().is_transactional() && aborted.range(begun.clone()).next().is_some();
         if batch.attributes().is_control() {
@@ -135,6 +125,34 @@ fn check_partition(
     history.observe_read(id, first..next, &records, is_read_committed);
     history.observe_start(id, data.log_start_offset, workload.now_ms());
     Fetched::Records { records, next, high_watermark: data.high_watermark }
+}
+
+/// Returns the offset from which the batches `bytes`, which were read at `offset`, must have the history's records.
+///
+/// A mirror covers the offsets that its source has deleted with a reset marker and fillers, and deletes those. Its own
+/// compaction may remove the fillers first, which leaves a gap. Both can outlast the time in which the cluster
+/// `is_mirror`.
+fn first_required_offset(
+    history: &History,
+    (id, offset): (PartitionId, i64),
+    bytes: &[u8],
+    is_mirror: bool,
+    now_ms: i64,
+) -> i64 {
+    let mut first = offset;
+    let mut next = offset;
+    for batch in batches(bytes).map(|batch| batch.expect("the batch is complete")) {
+        let follows_gap = batch.base_offset() > next && history.is_compacted(id);
+        next = batch.last_offset() + 1;
+        let is_cover = batch.record_count() == 0 || batch.producer_id() == i64::MAX;
+        for end in [follows_gap.then(|| batch.base_offset()), is_cover.then_some(next)].into_iter().flatten() {
+            let end = if is_mirror { end } else { end.min(history.skipped_end(id)) };
+            if end > first && history.may_start_at(id, end, now_ms) {
+                first = end;
+            }
+        }
+    }
+    first
 }
 
 /// Returns the offset that `group` has committed in the partition, or −1.
@@ -343,5 +361,71 @@ impl Consumer {
         let feature = CONSUMERS.iter().find_map(|(name, feature)| feature.filter(|_| *name == self.name));
         self.workload.note(feature.expect("each kind of group is a feature"));
         Ok(())
+    }
+}
+
+mod tests {
+    use wire::protocol::Uuid;
+    use wire::record::BatchBuilder;
+
+    use super::super::history::SentRecord;
+    use super::*;
+
+    const ID: PartitionId = PartitionId { topic_id: Uuid([1; 16]), partition: 0 };
+    /// The position of the last offset delta in a batch's header.
+    const LAST_OFFSET_DELTA: std::ops::Range<usize> = 23..27;
+
+    /// Returns the history of ten records with different keys. The operator has deleted those below `start`.
+    fn ten_records(cleanup_policy: &str, start: i64) -> History {
+        let mut history = History::new(false);
+        history.rules("t").allow("cleanup.policy", cleanup_policy);
+        history.discover("t", ID);
+        for key in 0..10 {
+            history.send(SentRecord {
+                partition: ID,
+                key,
+                is_tombstone: false,
+                bytes: 1,
+                sent_ms: 0,
+                transaction: None,
+            });
+        }
+        history.acknowledge(ID, 0, 0..10);
+        history.request_start(ID, start);
+        history
+    }
+
+    fn filler_up_to(end: i32) -> Vec<u8> {
+        let mut filler = BatchBuilder::new().finish();
+        filler[LAST_OFFSET_DELTA].copy_from_slice(&(end - 1).to_be_bytes());
+        filler
+    }
+
+    fn record_at(offset: i64) -> Vec<u8> {
+        let mut batch = BatchBuilder::new().base_offset(offset);
+        batch.append(0, None, Some(b"value"), &[]);
+        batch.finish()
+    }
+
+    #[test]
+    fn fillers_of_a_skip_may_outlive_a_failover() {
+        let first_required = |start, skipped_end| {
+            let mut history = ten_records("delete", start);
+            history.observe_skip(ID, skipped_end);
+            first_required_offset(&history, (ID, 0), &[filler_up_to(6), record_at(6)].concat(), false, 0)
+        };
+        assert_eq!(first_required(6, 6), 6);
+        assert_eq!(first_required(6, 0), 0, "the mirror has skipped no offset");
+        assert_eq!(first_required(5, 6), 0, "no rule allows the deletion of the last skipped record");
+    }
+
+    #[test]
+    fn mirror_may_compact_the_fillers_of_a_skip() {
+        let first_required = |cleanup_policy, start| {
+            first_required_offset(&ten_records(cleanup_policy, start), (ID, 0), &record_at(6), true, 0)
+        };
+        assert_eq!(first_required("compact,delete", 6), 6);
+        assert_eq!(first_required("delete", 6), 0, "only compaction leaves a gap");
+        assert_eq!(first_required("compact,delete", 5), 0, "no rule allows the deletion of the last missing record");
     }
 }

@@ -143,10 +143,7 @@ fn sample(
     let file_bytes: u64 = directories.values().map(|directory| directory.bytes).sum();
     let threshold = broker.max_disk.get().expect("the broker has a limit").bytes_on(0) / 100 * THRESHOLD_PERCENT;
     let journal_bytes = broker.shards() as u64 * JOURNAL_BYTES;
-    // A reserve counts at its full size, even if a shortage has prevented its creation.
-    let missing_reserve =
-        |shard: usize| RESERVE_BYTES.saturating_sub(directories.get(&shard.to_string()).map_or(0, |it| it.bytes));
-    let mut used_bytes = file_bytes + journal_bytes + (0..broker.shards()).map(missing_reserve).sum::<u64>();
+    let mut used_bytes = file_bytes + journal_bytes + missing_reserve_bytes(&directories, broker.shards());
     let undrained = broker.stats().iter().map(|core| core.memory[Class::Undrained as usize].get() as u64).sum();
     let mut undrained_internal_bytes: u64 = undrained;
     let mut deletable = Vec::new();
@@ -182,20 +179,62 @@ fn sample(
             archive_starts.extend(directory.first_segment.map(|start| (id, start)));
         }
     }
-    // No client reads the archive. A start counts once two samples show it, because a restart removes the segments that
-    // no checkpoint lists one by one, and writes them again from the journal.
-    // A crash can also leave only the later ones of these segments, so a file must vanish while the broker runs.
-    starts.retain(|id, _| archive_starts.contains_key(id));
-    for (id, start) in archive_starts {
-        let known = starts.entry(id).or_insert(FirstSegment { lowest: start, last: start });
-        if known.last.min(start) > known.lowest {
-            history.observe_start(id, known.last.min(start), workload.now_ms());
-        }
-        *known = FirstSegment { lowest: known.lowest.min(start), last: start };
+    // No client reads the archive, so only its files show a deletion.
+    for (id, start) in confirm_starts(starts, archive_starts) {
+        history.observe_start(id, start, workload.now_ms());
     }
     used_bytes += 2 * undrained_internal_bytes;
     if used_bytes + TOLERANCE_BYTES >= threshold || broker.has_full_disk.get() {
         history.occurred.insert(Feature::MaxDisk);
         deletable.into_iter().for_each(|id| history.allow_disk_limit_deletion(id, workload.now_ms() + GRACE_MS));
     }
+}
+
+/// Returns the bytes that the startup reserves of `shards` shards lack. A reserve counts against the limit at its full
+/// size, even if a shortage has prevented its creation.
+fn missing_reserve_bytes(directories: &BTreeMap<String, Directory>, shards: usize) -> u64 {
+    let present_bytes = |shard: usize| directories.get(&shard.to_string()).map_or(0, |it| it.bytes);
+    (0..shards).map(|shard| RESERVE_BYTES.saturating_sub(present_bytes(shard))).sum()
+}
+
+/// Adds a sample of the first segments of a running broker to `starts`. Returns the log start offsets that it confirms.
+///
+/// A start counts once two samples show it, because a restart removes the segments that no checkpoint lists one by one,
+/// and writes them again from the journal. A crash can also leave only the later ones of these segments, so a file must
+/// vanish while the broker runs.
+fn confirm_starts(
+    starts: &mut BTreeMap<PartitionId, FirstSegment>,
+    sampled: BTreeMap<PartitionId, i64>,
+) -> Vec<(PartitionId, i64)> {
+    starts.retain(|id, _| sampled.contains_key(id));
+    let mut confirmed = Vec::new();
+    for (id, start) in sampled {
+        let known = starts.entry(id).or_insert(FirstSegment { lowest: start, last: start });
+        if known.last.min(start) > known.lowest {
+            confirmed.push((id, known.last.min(start)));
+        }
+        *known = FirstSegment { lowest: known.lowest.min(start), last: start };
+    }
+    confirmed
+}
+
+#[test]
+fn missing_startup_reserve_counts_against_max_disk() {
+    let directory = |name: &str, bytes| (name.to_owned(), Directory { bytes, first_segment: None });
+    let one_reserve = BTreeMap::from([directory("0", RESERVE_BYTES + BLOCK_BYTES), directory("archive-1", 1 << 20)]);
+    assert_eq!(missing_reserve_bytes(&one_reserve, 2), RESERVE_BYTES);
+    assert_eq!(missing_reserve_bytes(&one_reserve, 1), 0, "a reserve that exists must not excuse a deletion twice");
+}
+
+#[test]
+fn segment_that_a_crash_has_removed_is_no_deletion() {
+    let id = PartitionId { topic_id: Default::default(), partition: 0 };
+    let confirmed = |samples_since_start: &[i64]| {
+        let mut starts = BTreeMap::new();
+        let all = samples_since_start.iter().flat_map(|start| confirm_starts(&mut starts, [(id, *start)].into()));
+        Vec::from_iter(all.map(|(_, start)| start))
+    };
+    assert_eq!(confirmed(&[20, 20, 0]), [0; 0], "the first segment is still in the journal");
+    assert_eq!(confirmed(&[0, 20, 0]), [0; 0], "the restart writes the first segment again");
+    assert_eq!(confirmed(&[0, 20, 20]), [20], "the running broker has deleted the first segment");
 }

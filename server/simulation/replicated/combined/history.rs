@@ -269,6 +269,11 @@ impl History {
         self.partition(id).start = start;
     }
 
+    /// Notes that a mirror had skipped the offsets up to `end` when it became writable.
+    pub(super) fn observe_skip(&mut self, id: PartitionId, end: i64) {
+        self.partition(id).skipped_end = end;
+    }
+
     /// Returns the end of the offsets that a mirror had skipped when it became writable. Its log may still cover them.
     pub(super) fn skipped_end(&self, id: PartitionId) -> i64 {
         self.partitions[&id].skipped_end
@@ -513,10 +518,10 @@ impl History {
                 self.partitions.remove(&id);
                 continue;
             };
-            let mut partition = self.partitions.remove(&id).expect("the partition was just listed");
-            partition.skipped_end = image.mirrors.positions.get(&copy).map_or(0, |position| position.skipped_end);
+            let partition = self.partitions.remove(&id).expect("the partition was just listed");
             partition.by_key.values().flatten().for_each(|record| self.records[*record].sent.partition = copy);
             self.partitions.insert(copy, partition);
+            self.observe_skip(copy, image.mirrors.positions.get(&copy).map_or(0, |position| position.skipped_end));
             let Topic { name, is_deleted } = &self.topics[&id.topic_id];
             self.topics.insert(copy.topic_id, Topic { name: name.clone(), is_deleted: *is_deleted });
         }

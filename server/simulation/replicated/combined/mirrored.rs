@@ -349,6 +349,13 @@ async fn fence(workload: Rc<Workload>, mut router: Router) {
     }
 }
 
+/// Returns the settings with which a promotion can finish, given the topics that have `stopped`.
+fn settings_for_promotion(current: &MirrorSettings, stopped: &[String]) -> MirrorSettings {
+    // At a low rate, every new copy of a compacted topic can fall behind for too long.
+    let rate = current.rate.filter(|_| stopped.is_empty());
+    MirrorSettings { is_paused: false, rate, ..current.clone() }
+}
+
 /// Repeats the operator's steps until every topic is writable.
 async fn promote(workload: Rc<Workload>, mut router: Router) {
     let step = async |router: &mut Router| {
@@ -359,9 +366,7 @@ async fn promote(workload: Rc<Workload>, mut router: Router) {
         if status.is_finished && counts.sealing == 0 && status.topics == TOPICS.len() {
             return Ok(true);
         }
-        // At a low rate, every new copy of a compacted topic can fall behind for too long.
-        let rate = status.settings.rate.filter(|_| stopped.is_empty());
-        let after = MirrorSettings { is_paused: false, rate, ..status.settings.clone() };
+        let after = settings_for_promotion(&status.settings, &stopped);
         if after != status.settings {
             act(router, Action::Alter { before: status.settings, after, retries: false }).await?.ok();
         } else if !stopped.is_empty() {
@@ -417,4 +422,11 @@ async fn check_offsets(
         let (found, cut) = retry(&mut router, read).await;
         assert_eq!(found, offset.min(cut), "the offset of the {group} in {}", workload.history.borrow().name(id));
     }
+}
+
+#[test]
+fn operator_lifts_the_rate_only_after_a_stop() {
+    let limited = MirrorSettings { rate: Some(50_000), ..settings(TABLE) };
+    assert_eq!(settings_for_promotion(&limited, &[TABLE.to_owned()]), settings(TABLE));
+    assert_eq!(settings_for_promotion(&MirrorSettings { is_paused: true, ..limited.clone() }, &[]), limited);
 }

@@ -4,10 +4,11 @@ use std::rc::Rc;
 
 use engine::node::remote_admin::procedure::Brokers;
 use engine::node::remote_admin::{AdoptionPlan, ManifestChoice, RemoteRequest};
+use engine_metadata::metadata::remote::RemotePointer;
 use engine_storage::shard::message::PartitionId;
 
 use super::operator;
-use super::topics::{QUEUE, SCRATCH};
+use super::topics::{EVENTS, QUEUE, SCRATCH};
 use super::workload::{Workload, require, retry};
 use crate::connection::ConnectionLost;
 use crate::replicated::Router;
@@ -28,10 +29,8 @@ pub(super) async fn restore(workload: Rc<Workload>, mut router: Router) {
     for topic in image.topics.values().filter(|topic| !topic.name.starts_with('_')) {
         let counts = topic.partitions.iter().map(|partition| partition.replicas.len());
         workload.replica_counts.borrow_mut().entry(topic.name.clone()).or_default().extend(counts);
-        for partition in (0..topic.partitions.len() as i32).filter(|_| workload.generation > 1 && topic.name == SCRATCH)
-        {
-            let pointer = image.remote.pointer(topic.id, partition);
-            if pointer.is_frozen && pointer.end == 0 {
+        for partition in 0..topic.partitions.len() as i32 {
+            if workload.generation > 1 && may_adopt_nothing(&topic.name, &image.remote.pointer(topic.id, partition)) {
                 retry(&mut router, async |router| adopt_nothing(router, &topic.name, partition).await).await;
             }
         }
@@ -45,6 +44,12 @@ pub(super) async fn restore(workload: Rc<Workload>, mut router: Router) {
     }
 }
 
+/// Returns true if the workload explains why a second restore has frozen a partition of `topic`. Only [`SCRATCH`] has
+/// its tiering switched off. Any other frozen partition must stay frozen, so that the seed fails.
+fn may_adopt_nothing(topic: &str, pointer: &RemotePointer) -> bool {
+    topic == SCRATCH && pointer.is_frozen && pointer.end == 0
+}
+
 /// Follows the restore's advice for a partition that has objects but no manifest after its tiering was switched off.
 /// A restore cannot tell that from a lost manifest, so it freezes the partition.
 async fn adopt_nothing(router: &mut Router, topic: &str, partition: i32) -> Result<(), ConnectionLost> {
@@ -54,4 +59,13 @@ async fn adopt_nothing(router: &mut Router, topic: &str, partition: i32) -> Resu
     let plan: AdoptionPlan = router.call(leader, &request).await.or(Err(ConnectionLost))?;
     let request = RemoteRequest::Adopt(topic.to_owned(), partition, ManifestChoice::Empty, plan.sequence);
     router.call(leader, &request).await.or(Err(ConnectionLost))
+}
+
+#[test]
+fn operator_adopts_only_an_empty_frozen_partition_of_the_scratch_topic() {
+    let frozen = RemotePointer { is_frozen: true, ..RemotePointer::default() };
+    assert!(may_adopt_nothing(SCRATCH, &frozen));
+    assert!(!may_adopt_nothing(EVENTS, &frozen));
+    assert!(!may_adopt_nothing(SCRATCH, &RemotePointer { end: 1, ..frozen }));
+    assert!(!may_adopt_nothing(SCRATCH, &RemotePointer::default()));
 }

@@ -6,7 +6,7 @@ from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
 import counters, wire
-from brokers import Broker, free_port, wait_until
+from brokers import Broker, Cluster, controller_list, free_port, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 BIN = Path(os.environ["BENCH_BIN"])
@@ -73,7 +73,13 @@ def prioritise(pid):
 
 
 class Contestant:
-    """A single broker or a cluster. Subclasses provide `name`, `port` and `nodes`."""
+    """A single broker or a cluster. Clients connect to the first of `nodes`, and `cluster` has their processes."""
+
+    def __init__(self, name, port, nodes):
+        self.name = name
+        self.port = port
+        self.nodes = nodes
+        self.cluster = Cluster()
 
     def counters(self):
         return counters.Counters([node.process.pid for node in self.nodes], self.nodes[0].is_corelog)
@@ -96,11 +102,10 @@ class Contestant:
     def launch(self):
         """Starts the nodes on their existing data, and waits until each knows all the others."""
         for node in self.nodes:
-            prioritise(node.broker.start().process.pid)
+            prioritise(self.cluster.start(node.id, node.broker).process.pid)
 
         def is_complete():
-            for node in self.nodes:
-                node.broker.check_running()
+            self.cluster.check_running()
             return all(known_brokers(node.port) >= len(self.nodes) for node in self.nodes)
 
         wait_until(f"the start of {self.name}", is_complete, START_SECONDS, interval_s=0.01)
@@ -118,9 +123,7 @@ class Contestant:
         os.sync()
 
     def kill(self):
-        for node in self.nodes:
-            if node.broker:
-                node.broker.kill()
+        self.cluster.kill_all()
 
     def stop(self):
         """Kills the nodes and deletes their data."""
@@ -140,11 +143,11 @@ def running(contestants):
         yield
 
 
-class Cluster(Contestant):
+class Replicated(Contestant):
     """Brokers of one kind, each of which is also a controller."""
 
     def __init__(self, nodes):
-        self.name, self.port, self.nodes = nodes[0].name, nodes[0].port, nodes
+        super().__init__(nodes[0].name, nodes[0].port, nodes)
         for number, node in enumerate(nodes, 1):
             node.id, node.dir = number, DATA / f"{self.name}-{number}"
 
@@ -153,9 +156,13 @@ class Node(Contestant):
     """One broker with its own directory. `topic_config` applies to its topics and `settings` to the broker."""
 
     def __init__(self, name, topic_config=None, settings=None):
-        self.name, self.topic_config, self.settings, self.broker = name, topic_config, settings or {}, None
-        self.id, self.dir, self.nodes = 1, DATA / name, [self]
-        self.port, self.controller_port = free_port(), free_port()
+        super().__init__(name, free_port(), [self])
+        self.topic_config = topic_config
+        self.settings = settings or {}
+        self.broker = None
+        self.id = 1
+        self.dir = DATA / name
+        self.controller_port = free_port()
 
     @property
     def process(self):
@@ -163,7 +170,7 @@ class Node(Contestant):
 
 
 def voters(nodes):
-    return ",".join(f"{node.id}@127.0.0.1:{node.controller_port}" for node in nodes)
+    return controller_list({node.id: f"127.0.0.1:{node.controller_port}" for node in nodes})
 
 
 class Corelog(Node):

@@ -22,7 +22,7 @@ ROOT = pathlib.Path(__file__).resolve().parents[2]
 sys.dont_write_bytecode = True
 sys.path.insert(0, str(ROOT / "scripts/lib"))
 import wire
-from brokers import Broker, exit_on_sigterm, free_port, size_mib, wait_until
+from brokers import Broker, Cluster, controller_list, exit_on_sigterm, free_port, size_mib, wait_until
 
 LOADGEN = os.environ.get("LOADGEN", ROOT / "target/release/loadgen")
 PRODUCE_MB_S = int(os.environ.get("PRODUCE_MB_S", 120))
@@ -136,11 +136,11 @@ def commits(binary, folder):
 
 
 def follower(binary, folder):
-    controllers = ",".join(f"{number}@127.0.0.1:{free_port()}" for number in (1, 2, 3))
+    controllers = controller_list({number: f"127.0.0.1:{free_port()}" for number in (1, 2, 3)})
     nodes = [Node(binary, folder, "--node-id", str(number), "--controllers", controllers) for number in (1, 2, 3)]
-    with contextlib.ExitStack() as stack:
-        for node in nodes:
-            stack.callback(node.start().kill)
+    with Cluster() as cluster, contextlib.ExitStack() as stack:
+        for number, node in enumerate(nodes, 1):
+            cluster.start(number, node)
         for node in nodes:
             node.wait_until_started()
         producer, *consumers = [stack.enter_context(contextlib.closing(wire.Client(nodes[at].port))) for at in (0, 0, 1)]

@@ -179,7 +179,7 @@ def run(results, workload, contestants):
     """Runs a workload on fresh brokers. Each call of `contestants` returns one new broker per contestant."""
     brokers = contestants()
     if workload.endswith(("-rf3", "-cluster")) or workload == "catch-up":
-        brokers = [bench.Cluster(nodes) for nodes in zip(brokers, contestants(), contestants())]
+        brokers = [bench.Replicated(nodes) for nodes in zip(brokers, contestants(), contestants())]
     if workload == "shards":
         shards(results)
     elif workload in interference.MAX_P99_RATIO:

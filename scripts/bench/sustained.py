@@ -324,7 +324,7 @@ def create(name, nodes=1):
         # By default, every new consumer group waits for three seconds before a run.
         return bench.Kafka(name, settings={"group.initial.rebalance.delay.ms": 0})
     node = lambda: bench.Corelog(name, BASE) if name == "base" else bench.Corelog(name, flags=compare_builds.NEW_FLAGS)
-    return bench.Cluster([node() for _ in range(nodes)]) if nodes > 1 else node()
+    return bench.Replicated([node() for _ in range(nodes)]) if nodes > 1 else node()
 
 
 def run_once(case, name, number, lasting, disk):

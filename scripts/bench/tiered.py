@@ -117,7 +117,7 @@ def interference(results, broker, minio):
 
 
 def join():
-    cluster, local_bytes = bench.Cluster([node() for _ in range(3)]), JOIN_GB * 1e9 / 20
+    cluster, local_bytes = bench.Replicated([node() for _ in range(3)]), JOIN_GB * 1e9 / 20
 
     def join_seconds(topic):
         partition = lambda: request(cluster, "Metadata", 1, {"Topics": [{"Name": topic}]})["Topics"][0]["Partitions"][0]

@@ -10,7 +10,7 @@ import time
 import urllib.request
 from pathlib import Path
 
-from brokers import Broker, exit_on_sigterm, wait_until
+from brokers import UNHEALTHY, Broker, Cluster, controller_list, exit_on_sigterm, wait_until
 from checked_load import TOPIC, Load, require
 from confluent_kafka import Producer
 
@@ -30,19 +30,22 @@ def step(text):
     print(f"[{time.monotonic() - STARTED:5.1f} s] {text}", flush=True)
 
 
-class Cluster:
-    def __init__(self, directory):
-        self.directory, self.nodes = directory, {}
+class ScalingCluster(Cluster):
+    """Up to five nodes on fixed ports, which join and leave."""
 
-    def start(self, node, controllers):
+    def __init__(self, directory):
+        super().__init__(BROKER, {node: address(node) for node in range(5)}, timeout=TIMEOUT)
+        self.directory = directory
+
+    def start_ready(self, node, controllers):
         command = [BROKER, "--node-id", str(node), "--data-dir", self.directory / str(node)]
         command += ["--listen", address(node), "--http", address(node, 2)]
         cpus = sorted(os.sched_getaffinity(0))
         command += ["--cores", str(cpus[node % len(cpus)]), "--memory", "256MiB", "--journal", "32MiB"]
         if controllers:
-            command += ["--controllers", ",".join(f"{it}@{address(it, 1)}" for it in controllers)]
+            command += ["--controllers", controller_list({it: address(it, 1) for it in controllers})]
             command += ["--cluster-listen", address(node, 1)]
-        self.nodes[node] = Broker(command, self.directory / f"{node}.log").start()
+        self.start(node, Broker(command, self.directory / f"{node}.log"))
         wait_until(f"node {node} to be ready", lambda: self.probe(node, "/ready"))
 
     def probe(self, node, path):
@@ -53,21 +56,11 @@ class Cluster:
         except OSError:
             return False
 
-    def stop(self, node):
-        require(self.nodes.pop(node).stop(TIMEOUT) is not None, f"node {node} did not exit after SIGTERM")
-
-    def kill(self, node):
-        self.nodes.pop(node).kill()
-
-    def command(self, words, through=None):
+    def entry_nodes(self):
         """The tool gets a single address, so it has to find the other nodes by itself."""
-        return [BROKER, *words.split(), "-b", address(min(self.nodes) if through is None else through)]
+        return self.running()[:1]
 
-    def attempt(self, words, through=None):
-        command = self.command(words, through)
-        return subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=TIMEOUT)
-
-    def run(self, words, through=None):
+    def show(self, words, through=None):
         """Runs a command that must succeed, and shows it with its output."""
         step(f"corelog {words}")
         result = self.attempt(words, through)
@@ -76,14 +69,12 @@ class Cluster:
         return result.stdout
 
     def query(self, words):
-        result = self.attempt(f"{words} --json")
-        require(result.returncode in (0, 3), f"corelog {words}: {result.stderr}")
-        return json.loads(result.stdout)
+        return json.loads(self.run(f"{words} --json", statuses=(0, UNHEALTHY)))
 
     def wait_until_healthy(self):
         def healthy_status():
             status = self.query("cluster status")
-            return status["healthy"] and [it["id"] for it in status["nodes"]] == sorted(self.nodes) and status
+            return status["healthy"] and [it["id"] for it in status["nodes"]] == self.running() and status
 
         return wait_until("a healthy cluster of the running nodes", healthy_status)
 
@@ -92,7 +83,7 @@ class Cluster:
 
 
 def fill_archive(cluster):
-    cluster.run(f"topic create {ARCHIVE} --partitions {ARCHIVE_PARTITIONS}")
+    cluster.show(f"topic create {ARCHIVE} --partitions {ARCHIVE_PARTITIONS}")
     producer, sizes = Producer({"bootstrap.servers": address(0), "enable.idempotence": True}), random.Random(1)
     for partition in range(ARCHIVE_PARTITIONS):
         for _ in range(sizes.randint(8, 64)):
@@ -102,14 +93,14 @@ def fill_archive(cluster):
 
 def grow_to_three(cluster):
     step("restart node 0 as a cluster of one, and start nodes 1 and 2")
-    cluster.stop(0)
+    cluster.stop(0, TIMEOUT)
     for node in (0, 1, 2):
-        cluster.start(node, controllers=[0])
+        cluster.start_ready(node, controllers=[0])
     for node in (1, 2):
-        cluster.run(f"cluster add-controller {node}")
+        cluster.show(f"cluster add-controller {node}")
     for topic in (TOPIC, ARCHIVE):
-        cluster.run(f"topic alter {topic} --replicas 3 --yes")
-    cluster.run("cluster rebalance --yes")
+        cluster.show(f"topic alter {topic} --replicas 3 --yes")
+    cluster.show("cluster rebalance --yes")
     is_replicated = lambda status: all(it["replicas"] == status["partitions"] for it in status["nodes"])
     wait_until("the internal topics to gain their replicas", lambda: is_replicated(cluster.wait_until_healthy()))
 
@@ -117,21 +108,22 @@ def grow_to_three(cluster):
 def add_node(cluster, node, rebalance):
     """Starts a node and calls `rebalance`. The load must become even, with little more copying than necessary."""
     step(f"start node {node}")
-    cluster.start(node, controllers=[0, 1, 2])
+    cluster.start_ready(node, controllers=[0, 1, 2])
     is_reported = lambda: "corelog cluster rebalance" in cluster.attempt("cluster status").stdout
     wait_until("the advice to rebalance", is_reported)
-    cluster.run("cluster status")
+    cluster.show("cluster status")
     before = placement(cluster)
     rebalance(cluster)
     cluster.wait_until_healthy()
     after = placement(cluster)
     sizes = {name: it["size_bytes"] for name, it in after.items()}
 
-    held = lambda replicas: [sum(sizes[it] for it in sizes if id in replicas[it]["replicas"]) for id in cluster.nodes]
-    leaders = [sum(it["leader"] == id for it in after.values()) for id in cluster.nodes]
+    nodes = cluster.running()
+    held = lambda replicas: [sum(sizes[it] for it in sizes if id in replicas[it]["replicas"]) for id in nodes]
+    leaders = [sum(it["leader"] == id for it in after.values()) for id in nodes]
     deviation = lambda values: max(abs(it * len(values) / sum(values) - 1) for it in values)
     moved = sum(sizes[it] * len(set(after[it]["replicas"]) - set(before[it]["replicas"])) for it in sizes)
-    minimum = sum(max(0, sum(held(before)) / len(cluster.nodes) - it) for it in held(before))
+    minimum = sum(max(0, sum(held(before)) / len(nodes) - it) for it in held(before))
     result = f"bytes within {deviation(held(after)):.1%} of the mean, leaders within {deviation(leaders):.1%}"
     result += f", {moved / minimum:.2f} times the minimum moved"
     step(result)
@@ -146,7 +138,7 @@ def placement(cluster):
 
 
 def rebalance(cluster):
-    cluster.run("cluster rebalance --yes")
+    cluster.show("cluster rebalance --yes")
 
 
 def rebalance_with_killed_tool(cluster):
@@ -158,16 +150,16 @@ def rebalance_with_killed_tool(cluster):
     finally:
         tool.kill()
         tool.wait()
-    require("running" in cluster.run("cluster moves"), "the rebalance has ended with the tool")
-    cluster.run(f"cluster moves {newest()['id']} --throttle 100MiB/s --wait")
+    require("running" in cluster.show("cluster moves"), "the rebalance has ended with the tool")
+    cluster.show(f"cluster moves {newest()['id']} --throttle 100MiB/s --wait")
 
 
 def decommission_running(cluster):
     """Removes the active controller, which is also the only node that the tool is given."""
     node = cluster.query("cluster status")["controller"]
-    cluster.run(f"node decommission {node} --yes", through=node)
+    cluster.show(f"node decommission {node} --yes", through=[node])
     step(f"node {node} exits with status {cluster.nodes[node].process.wait(TIMEOUT)}")
-    del cluster.nodes[node]
+    cluster.stopped.add(node)
     cluster.wait_until_healthy()
 
 
@@ -177,32 +169,32 @@ def decommission_dead(cluster):
     cluster.kill(node)
     is_down = lambda it: it["id"] == node and it["state"] == "down"
     wait_until("the node to be down", lambda: any(map(is_down, cluster.query("cluster status")["nodes"])))
-    cluster.run(f"node decommission {node} --yes")
+    cluster.show(f"node decommission {node} --yes")
     status = cluster.wait_until_healthy()
     require(all(it["replicas"] == status["partitions"] for it in status["nodes"]), f"not three replicas: {status}")
-    require(cluster.voters() == sorted(cluster.nodes), "the votes have not moved to the remaining nodes")
+    require(cluster.voters() == cluster.running(), "the votes have not moved to the remaining nodes")
 
 
 def restart_each(cluster):
-    nodes = sorted(cluster.nodes)
+    nodes = cluster.running()
     leads = lambda node: next(it["leads"] for it in cluster.query("cluster status")["nodes"] if it["id"] == node)
     for node in nodes:
         wait_until(f"node {node} to be safe to stop", lambda: cluster.attempt(f"node ok-to-stop {node}").returncode == 0)
-        cluster.run(f"node drain {node} --yes")
+        cluster.show(f"node drain {node} --yes")
         wait_until("the drained node to lead nothing", lambda: leads(node) == 0)
         step(f"restart node {node}")
-        cluster.stop(node)
-        cluster.start(node, controllers=nodes)
+        cluster.stop(node, TIMEOUT)
+        cluster.start_ready(node, controllers=nodes)
         wait_until(f"node {node} to be in sync", lambda: cluster.probe(node, "/ready?in-sync=1"))
         require(leads(node) == 0, "the drain has not survived the restart")
-        cluster.run(f"node undrain {node}")
+        cluster.show(f"node undrain {node}")
         wait_until("the leaders to return", lambda: leads(node) > 0)
 
 
 def scenario(cluster):
-    cluster.start(0, controllers=[])
+    cluster.start_ready(0, controllers=[])
     fill_archive(cluster)
-    load = Load(",".join(map(address, range(5))), replicas=1)
+    load = Load(cluster.bootstrap(range(5)), replicas=1)
     wait_until("the group to consume", lambda: sum(load.consumed) > 0)
     grow_to_three(cluster)
     add_node(cluster, 3, rebalance)
@@ -212,24 +204,22 @@ def scenario(cluster):
     restart_each(cluster)
     load.finish()
     cluster.wait_until_healthy()
-    cluster.run("cluster status")
+    cluster.show("cluster status")
 
 
 def main():
     exit_on_sigterm()
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     cache.mkdir(parents=True, exist_ok=True)
-    cluster = Cluster(Path(tempfile.mkdtemp(prefix="corelog-scaling-", dir=cache)))
+    cluster = ScalingCluster(Path(tempfile.mkdtemp(prefix="corelog-scaling-", dir=cache)))
     try:
         scenario(cluster)
         step("passed")
     except BaseException:
-        for log in sorted(cluster.directory.glob("*.log")):
-            print(f"--- {log.name}", *log.read_text().splitlines()[-30:], sep="\n")
+        cluster.print_logs()
         raise
     finally:
-        for node in list(cluster.nodes):
-            cluster.kill(node)
+        cluster.kill_all()
         shutil.rmtree(cluster.directory)
 
 

@@ -8,21 +8,19 @@ import contextlib
 import json
 import os
 import re
-import subprocess
 import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from brokers import TIMEOUT_S, Broker, exit_on_sigterm, free_port, wait_until
+from brokers import TIMEOUT_S, UNHEALTHY, Broker, Cluster, controller_list, exit_on_sigterm, free_port, wait_until
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 BROKER = os.environ["BROKER"]
 NODES = (1, 2, 3)
-ADDRESSES = {node: f"127.0.0.1:{free_port()}" for node in NODES}
-BOOTSTRAP = ",".join(ADDRESSES.values())
-CLIENT = {"bootstrap.servers": BOOTSTRAP, "log_level": 0}
+cluster = Cluster(BROKER, {node: f"127.0.0.1:{free_port()}" for node in NODES})
+CLIENT = {"bootstrap.servers": cluster.bootstrap(), "log_level": 0}
 DESTRUCTIVE = re.compile(r"corelog (group (seek|delete)|txn abort|node decommission|topic (delete|trim)|.*--unclean)")
 # A stopped node reduces the redundancy, which explain must report, because no other node may stop until it is back.
 OF_STOPPED_NODE = {"node_down", "node_fenced", "node_catching_up"}
@@ -31,15 +29,9 @@ AGE_S = 15
 finished = threading.Event()
 
 
-def corelog(words, statuses=(0,)):
-    done = subprocess.run([BROKER, *words.split(), "-b", BOOTSTRAP], capture_output=True, text=True, timeout=TIMEOUT_S)
-    assert done.returncode in statuses, f"corelog {words}: {done.stdout}{done.stderr}"
-    return done.stdout
-
-
 def objections(subject, allowed=()):
     """Returns the faults and the destructive commands in the explanation of `subject`, and the causes of all findings."""
-    findings = json.loads(corelog(f"explain {subject} --json", (0, 3)))["findings"]
+    findings = json.loads(cluster.run(f"explain {subject} --json", statuses=(0, UNHEALTHY)))["findings"]
     is_fault = lambda it: it["severity"] != "notice" and it["cause"] not in allowed
     return [it for it in findings if is_fault(it) or DESTRUCTIVE.search(json.dumps(it))], {it["cause"] for it in findings}
 
@@ -113,27 +105,24 @@ SITUATIONS = {
 }
 
 
-def start_nodes(directory, stack):
+def start_nodes(directory):
     peers = {node: f"127.0.0.1:{free_port()}" for node in NODES}
-    controllers = ",".join(f"{node}@{address}" for node, address in peers.items())
-    nodes = {}
     for node in NODES:
-        flags = f"--node-id {node} --listen {ADDRESSES[node]} --cluster-listen {peers[node]} --controllers {controllers}"
-        flags += " --http off --shards 1 --memory 256MiB --journal 32MiB"
+        flags = f"--node-id {node} --listen {cluster.addresses[node]} --cluster-listen {peers[node]}"
+        flags += f" --controllers {controller_list(peers)} --http off --shards 1 --memory 256MiB --journal 32MiB"
         command = [BROKER, "--data-dir", directory / str(node), *flags.split()]
-        nodes[node] = stack.enter_context(Broker(command, directory / f"{node}.log"))
-    corelog("cluster health --wait 2m")
-    return nodes
+        cluster.start(node, Broker(command, directory / f"{node}.log"))
+    cluster.run("cluster health --wait 2m")
 
 
 def check_clients(pool):
     clients = []
     for name, (_, records, functions) in SITUATIONS.items():
-        corelog(f"topic create {name} --partitions 6 --replicas 3")
+        cluster.run(f"topic create {name} --partitions 6 --replicas 3")
         if records:
             fill(name, records)
         if name != "latest":
-            corelog(f"group seek {name} --topic {name} --to earliest --yes")
+            cluster.run(f"group seek {name} --topic {name} --to earliest --yes")
         clients += [pool.submit(function, name) for function in functions]
     time.sleep(AGE_S)
     for _ in range(2):
@@ -143,35 +132,37 @@ def check_clients(pool):
 
 
 def check_move():
-    corelog("topic create moved --partitions 6 --replicas 1")
+    cluster.run("topic create moved --partitions 6 --replicas 1")
     fill("moved", 600, 32 << 10)
-    corelog("topic alter moved --replicas 2 --throttle 100KiB/s --yes --detach")
+    cluster.run("topic alter moved --replicas 2 --throttle 100KiB/s --yes --detach")
     for subject in ("", "topic moved"):
         assert "move_throttled" in expect_no_fault("a throttled move", subject)
-    operation = json.loads(corelog("cluster moves --json"))["operations"][0]["id"]
-    corelog(f"cluster moves {operation} --throttle 100MiB/s --wait")
-    corelog("topic delete moved --yes")
+    operation = json.loads(cluster.run("cluster moves --json"))["operations"][0]["id"]
+    cluster.run(f"cluster moves {operation} --throttle 100MiB/s --wait")
+    cluster.run("topic delete moved --yes")
 
 
-def check_rolling_restart(nodes):
-    for node, broker in nodes.items():
-        corelog(f"node ok-to-stop {node} --wait 2m")
-        broker.stop()
+def check_rolling_restart():
+    for node in NODES:
+        cluster.run(f"node ok-to-stop {node} --wait 2m")
+        cluster.stop(node)
         expect_no_fault(f"a rolling restart, while node {node} is stopped", allowed=OF_STOPPED_NODE)
-        broker.start().wait_until_started()
-        corelog("cluster health --wait 2m")
+        cluster.start(node).wait_until_started()
+        cluster.run("cluster health --wait 2m")
         expect_no_fault(f"a rolling restart, after node {node}")
 
 
 def main():
     exit_on_sigterm()
     with contextlib.ExitStack() as stack:
-        nodes = start_nodes(Path(stack.enter_context(tempfile.TemporaryDirectory())), stack)
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        stack.enter_context(cluster)
+        start_nodes(directory)
         pool = stack.enter_context(ThreadPoolExecutor(64))
         stack.callback(finished.set)
         clients = check_clients(pool)
         check_move()
-        check_rolling_restart(nodes)
+        check_rolling_restart()
         wait_until("the report of an abandoned group", lambda: objections("group stopped --stuck-after 1s")[0])
         finished.set()
         for client in clients:

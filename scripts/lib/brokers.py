@@ -1,4 +1,4 @@
-"""Broker processes, ports and waiting, for all Python scripts. Needs only the standard library.
+"""Broker processes, clusters, ports and waiting, for all Python scripts. Needs only the standard library.
 
     with Broker([binary, "--data-dir", data, "--listen", f"127.0.0.1:{free_port()}"], work / "log") as broker:
         broker.wait_until_started()
@@ -19,11 +19,13 @@ TIMEOUT_S = 180
 # Outgoing connections use higher ports, so they cannot take the port of a broker while it restarts. The scripts' fixed
 # ports are higher too.
 PORTS = range(10_000, 19_000)
+# The exit status of a `corelog` command that finds a problem.
+UNHEALTHY = 3
 _returned_ports = set()
 
 
 class Failure(AssertionError):
-    """A wait has timed out, or a broker has exited unexpectedly."""
+    """A wait has timed out, a broker has exited unexpectedly, or a `corelog` command has failed."""
 
 
 def free_port():
@@ -207,3 +209,100 @@ class Broker:
 
     def descriptors(self):
         return len(os.listdir(f"/proc/{self.process.pid}/fd"))
+
+
+def controller_list(addresses):
+    """Returns the value of --controllers for a dictionary from node ids to the addresses of their cluster listeners."""
+    return ",".join(f"{node}@{address}" for node, address in addresses.items())
+
+
+class Cluster:
+    """The nodes of Corelog or Kafka, and the `corelog` commands that operate them. A `with` block kills the nodes.
+
+    `nodes` has the Broker of each node id, and `addresses` has its address for clients. The commands run `binary` with
+    `client_flags`, and are appended with their output to the file `command_log`. `options` go to subprocess.run.
+    """
+
+    def __init__(self, binary=None, addresses=(), *, name="cluster", client_flags=(), command_log=None, **options):
+        self.binary = binary
+        self.addresses = dict(addresses)
+        self.name = name
+        self.client_flags = client_flags
+        self.command_log = command_log
+        self.options = {"timeout": TIMEOUT_S} | options
+        self.nodes = {}
+        # The ids of the nodes that `kill` or `stop` has ended. Any other exit is a failure.
+        self.stopped = set()
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self.kill_all()
+
+    def start(self, node, broker=None):
+        """Starts `broker` as this node, or else the node's previous Broker again. Returns it without waiting."""
+        self.nodes[node] = (broker or self.nodes[node]).start()
+        self.stopped.discard(node)
+        return self.nodes[node]
+
+    def kill(self, node):
+        """Sends SIGKILL. Fails if the node has already exited."""
+        self.nodes[node].check_running()
+        self.stopped.add(node)
+        self.nodes[node].kill()
+
+    def stop(self, node, timeout_s=TIMEOUT_S):
+        """Sends SIGTERM. Fails if the node does not exit in time."""
+        self.stopped.add(node)
+        if self.nodes[node].stop(timeout_s) is None:
+            raise Failure(f"node {node} did not exit after SIGTERM")
+
+    def kill_all(self):
+        self.stopped.update(self.nodes)
+        for broker in self.nodes.values():
+            broker.kill()
+
+    def running(self):
+        """Returns the ids of the nodes that should be running, in ascending order."""
+        return sorted(self.nodes.keys() - self.stopped)
+
+    def check_running(self):
+        for node in self.running():
+            self.nodes[node].check_running()
+
+    def entry_nodes(self):
+        """Returns the ids of the nodes whose addresses a client gets by default."""
+        return list(self.addresses)
+
+    def bootstrap(self, nodes=None):
+        return ",".join(self.addresses[node] for node in nodes or self.entry_nodes())
+
+    def command(self, words, through=None):
+        """Returns a command line that connects to the nodes `through`. An empty list gives an offline command."""
+        connection = ["-b", self.bootstrap(through), *self.client_flags] if through is None or through else []
+        return [self.binary, *words.split(), *connection]
+
+    def attempt(self, words, through=None, input=None):
+        """Runs a `corelog` command, and returns its CompletedProcess whatever the exit status."""
+        stdin = {"stdin": subprocess.DEVNULL} if input is None else {"input": input}
+        result = subprocess.run(self.command(words, through), capture_output=True, text=True, **stdin, **self.options)
+        if self.command_log:
+            with open(self.command_log, "a") as log:
+                print(f"{time.strftime('%T')} {self.name}: corelog {words}: status {result.returncode}", file=log)
+                print(result.stdout + result.stderr, file=log)
+        return result
+
+    def run(self, words, through=None, statuses=(0,), input=None):
+        """Runs a `corelog` command, and returns its standard output. Fails unless the exit status is in `statuses`."""
+        result = self.attempt(words, through, input)
+        if result.returncode not in statuses:
+            output = (result.stdout + result.stderr)[-2000:]
+            raise Failure(f"`corelog {words}` exited with status {result.returncode}: {output}")
+        return result.stdout
+
+    def print_logs(self, max_lines=30):
+        """Prints the end of each node's log."""
+        for broker in self.nodes.values():
+            lines = broker.log.read_text(errors="replace").splitlines()
+            print(f"--- {broker.log.name}", *lines[-max_lines:], sep="\n")

@@ -29,7 +29,7 @@ class Deployment:
                  for _ in range(node_count)]
         if node_count == 1:
             self.add_tls_listener(nodes[0])
-        self.cluster = bench.Cluster(nodes)
+        self.cluster = bench.Replicated(nodes)
         self.max_run_bytes = options.max_gb * 1e9 / node_count / 4
         self.topics, self.topic_numbers, self.stored_bytes = {}, itertools.count(), 0
         self.is_warm = False

@@ -11,11 +11,11 @@ import traceback
 from pathlib import Path
 
 import wire
-from brokers import Failure, exit_on_sigterm
+from brokers import UNHEALTHY, Failure, exit_on_sigterm
 from clients import HERE, Counter, Member, RawProducers, commit, committed, franz_command, high_watermark
 from clients import java_command, java_libs, python_command, read, repeating, same_records, send, start_offset
 from clients import write, write_with
-from clusters import KAFKA_LIBS, TIMEOUT_S, UNHEALTHY, Corelog, Kafka, Lab, Mirror, Proxy, require, same, wait
+from clusters import KAFKA_LIBS, TIMEOUT_S, Corelog, Kafka, Lab, Mirror, Proxy, require, same, wait
 from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, Producer
 from open_transactions import end_open_transactions
 
@@ -172,7 +172,7 @@ def records(lab):
     ((_, error),) = send(Producer(target.settings()), "none", [{"value": "local"}])
     same("the result of a write to a copy", error and error.name(), "POLICY_VIOLATION")
     same("the skipped offsets", mirror.status()["skipped_offsets"], 0)
-    wait("a status without problems", lambda: target.try_run("mirror status").returncode == 0)
+    wait("a status without problems", lambda: target.attempt("mirror status").returncode == 0)
     lab.say(f"{len(waves)} waves of records are the same on both clusters")
 
 

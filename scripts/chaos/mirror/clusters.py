@@ -12,7 +12,7 @@ import threading
 import time
 from pathlib import Path
 
-from brokers import Broker, Failure, free_port, wait_until
+from brokers import UNHEALTHY, Broker, Cluster, Failure, controller_list, free_port, wait_until
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient, NewTopic
 
@@ -21,8 +21,6 @@ BINARY = os.environ["BROKER"]
 KAFKA_LIBS = os.environ["KAFKA_LIBS"]
 TIMEOUT_S = int(os.environ.get("TIMEOUT", 180))
 PASSWORD = "secret-of-the-mirror"
-# The exit status of a `corelog` command that finds a problem.
-UNHEALTHY = 3
 SETTINGS = [
     "group.initial.rebalance.delay.ms=0",
     "offsets.topic.num.partitions=3",
@@ -120,19 +118,18 @@ class Proxy:
         sender.close()
 
 
-class Cluster:
+class LabCluster(Cluster):
     """The common part of Kafka and Corelog. `nodes`, `ports` and `secure_ports` are indexed by node id."""
 
     def __init__(self, lab, name, size):
         self.lab = lab
-        self.name = name
         self.ports = {node: free_port() for node in range(1, size + 1)}
         self.secure_ports = {node: free_port() for node in self.ports}
-        self.address = ",".join(f"127.0.0.1:{port}" for port in self.ports.values())
+        addresses = {node: f"127.0.0.1:{port}" for node, port in self.ports.items()}
+        super().__init__(BINARY, addresses, name=name, command_log=lab.work / "commands.log", timeout=TIMEOUT_S + 60)
+        self.address = self.bootstrap()
         self.secure_address = ",".join(f"127.0.0.1:{port}" for port in self.secure_ports.values())
-        self.nodes = {}
-        self.killed = set()
-        lab.clusters.append(self)
+        lab.clusters.append(lab.enter_context(self))
 
     def settings(self, **more):
         """Returns the settings of a librdkafka client. An underscore in a name stands for a dot."""
@@ -146,26 +143,9 @@ class Cluster:
         (future,) = request(client).values()
         return future.result(TIMEOUT_S)
 
-    def try_run(self, words, **options):
-        """Runs a `corelog` command, and appends it with its output to commands.log."""
+    def attempt(self, words, through=None, input=None):
         self.check_running()
-        command = [BINARY, *words.split(), "-b", self.address]
-        result = subprocess.run(command, text=True, capture_output=True, timeout=TIMEOUT_S + 60, **options)
-        with (self.lab.work / "commands.log").open("a") as log:
-            print(f"{time.strftime('%T')} {self.name}: corelog {words}: status {result.returncode}", file=log)
-            print(result.stdout + result.stderr, file=log)
-        return result
-
-    def run(self, words, statuses=(0,), **options):
-        result = self.try_run(words, **options)
-        output = (result.stdout + result.stderr)[-2000:]
-        require(result.returncode in statuses, f"`corelog {words}` exited with status {result.returncode}: {output}")
-        return result.stdout
-
-    def check_running(self):
-        for node, process in self.nodes.items():
-            if node not in self.killed:
-                process.check_running()
+        return super().attempt(words, through, input)
 
     def partitions(self, topic):
         return AdminClient(self.settings()).list_topics(topic, timeout=10).topics[topic].partitions
@@ -179,13 +159,10 @@ class Cluster:
         wait(f"the leaders of {topic}", has_leaders)
 
     def kill(self, node=1):
-        self.nodes[node].check_running()
-        self.killed.add(node)
-        self.nodes[node].kill()
+        super().kill(node)
 
     def restart(self, node=1):
-        self.nodes[node].start()
-        self.killed.remove(node)
+        self.start(node)
         self.await_ready(node)
 
     def crash(self, node=1):
@@ -194,7 +171,7 @@ class Cluster:
         self.lab.say(f"killed and restarted node {node} of {self.name}")
 
 
-class Kafka(Cluster):
+class Kafka(LabCluster):
     """Apache Kafka. Node 1 is the only controller. Each of `proxies` is the advertised address of a further listener.
 
     The applications are not super users, so a fence rejects them. The constructor does not wait for the nodes.
@@ -235,7 +212,7 @@ class Kafka(Cluster):
                 *settings,
             ]
             environment = os.environ | {"JAVA_TOOL_OPTIONS": "-XX:TieredStopAtLevel=1"}
-            self.nodes[node] = lab.start(f"kafka-{node}", command, env=environment)
+            self.start(node, Broker(command, lab.work / f"kafka-{node}.log", env=environment))
 
     def await_ready(self, node):
         self.nodes[node].wait_until_listening(self.ports[node], TIMEOUT_S)
@@ -256,7 +233,7 @@ class Kafka(Cluster):
         self.run("acl set --deny --user * --operation write " + " ".join(f"--topic {topic}" for topic in topics))
 
 
-class Corelog(Cluster):
+class Corelog(LabCluster):
     """Corelog, with a replica of each partition on every node. Node 1 advertises `proxy` for SASL_SSL."""
 
     def __init__(self, lab, size=3, name="corelog", proxy=None):
@@ -267,7 +244,7 @@ class Corelog(Cluster):
         users.write_text(f"mirror={PASSWORD}\n")
         secret = lab.work / "cluster-secret"
         secret.write_text(PASSWORD * 2)
-        controllers = ",".join(f"{node}@127.0.0.1:{free_port()}" for node in self.ports)
+        controllers = controller_list({node: f"127.0.0.1:{free_port()}" for node in self.ports})
         settings = [*SETTINGS, f"default.replication.factor={size}", f"min.insync.replicas={size // 2 + 1}"]
         for node, port in self.ports.items():
             command = [BINARY, "--data-dir", lab.work / f"{name}-{node}", "--mirror-dir", self.mirror_dir]
@@ -280,13 +257,13 @@ class Corelog(Cluster):
             if proxy and node == 1:
                 proxy.switch(self.secure_ports[node])
                 command += [f"--advertise=SASL_SSL://{proxy.address}"]
-            self.nodes[node] = lab.start(f"{name}-{node}", command)
+            self.start(node, Broker(command, lab.work / f"{name}-{node}.log"))
         for node in self.nodes:
             self.await_ready(node)
 
     def await_ready(self, node):
         self.nodes[node].wait_until_started(TIMEOUT_S)
-        wait(f"a healthy cluster {self.name}", lambda: self.try_run("cluster status").returncode == 0)
+        wait(f"a healthy cluster {self.name}", lambda: self.attempt("cluster status").returncode == 0)
 
     def fence(self, *topics):
         for topic in topics:
@@ -311,7 +288,7 @@ class Mirror:
         target.lab.say(f"created the mirror of {self.name}")
 
     def run(self, command, flags="", statuses=(0,)):
-        return self.target.run(f"mirror {command} {self.name} {flags}", statuses)
+        return self.target.run(f"mirror {command} {self.name} {flags}", statuses=statuses)
 
     def status(self):
         return json.loads(self.run("status", "--json", (0, UNHEALTHY)))

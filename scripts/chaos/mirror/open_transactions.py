@@ -9,11 +9,12 @@ import re
 import subprocess
 
 from brokers import wait_until
-from clusters import KAFKA_LIBS, TIMEOUT_S, UNHEALTHY, Pending, require, same
+from brokers import UNHEALTHY
+from clusters import KAFKA_LIBS, TIMEOUT_S, Pending, require, same
 
 
 def transactions(kafka, flags=""):
-    report = json.loads(kafka.run(f"txn list --json {flags}", (0, UNHEALTHY)))
+    report = json.loads(kafka.run(f"txn list --json {flags}", statuses=(0, UNHEALTHY)))
     same(f"the warnings of `txn list {flags}`", report["warnings"], [])
     return report["transactions"]
 

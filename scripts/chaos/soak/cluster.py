@@ -5,10 +5,9 @@ import os
 import secrets
 import ssl
 import subprocess
-import time
 import urllib.request
 
-from brokers import TIMEOUT_S, Broker, Failure, wait_until
+from brokers import TIMEOUT_S, Broker, Cluster, Failure, controller_list, wait_until
 from network import CLIENTS, CLUSTER_PORT, HTTP_PORT, MIRROR, NODES, WITH_PARENT, Network, address, bootstrap, http_url
 
 MEMORY_MIB = 256
@@ -62,11 +61,18 @@ class Process(Broker):
             raise Failure(f"{self.log.stem} did not shut down cleanly: {self.ending()}")
 
 
-class Cluster:
-    """Starts the servers. `cleanup` is an ExitStack that kills them."""
+class SoakCluster(Cluster):
+    """Starts the servers. `cleanup` is an ExitStack that kills them. The `corelog` commands run as the super user."""
 
     def __init__(self, binary, work, cleanup):
-        self.binary = binary
+        super().__init__(
+            binary,
+            {node: bootstrap([node]) for node in (*NODES, MIRROR)},
+            client_flags=["--command-config=tls/client-admin.properties"],
+            command_log=work / "logs/commands.log",
+            timeout=2 * TIMEOUT_S,
+            cwd=work,
+        )
         self.work = work
         self.cleanup = cleanup
         self.network = Network(cleanup)
@@ -75,7 +81,7 @@ class Cluster:
         self.write_credentials()
         self.tls = ssl.create_default_context(cafile=work / "tls/ca.pem")
         self.store = self.start_store()
-        self.nodes = {node: self.start_node(node) for node in (*NODES, MIRROR)}
+        self.nodes = {node: self.start_node(node) for node in self.addresses}
         self.wait_until_healthy()
 
     def write_credentials(self):
@@ -90,7 +96,7 @@ class Cluster:
         """Returns the settings of a Java client."""
         return (self.work / f"tls/client-{user}.properties").read_text() + f"\nbootstrap.servers={bootstrap()}\n"
 
-    def start(self, name, command, **variables):
+    def start_process(self, name, command, **variables):
         command = [*WITH_PARENT, *command]
         process = Process(command, self.work / f"logs/{name}.log", env=os.environ | variables, cwd=self.work)
         self.processes.append(self.cleanup.enter_context(process))
@@ -100,7 +106,7 @@ class Cluster:
         (self.data("store") / "bucket").mkdir(parents=True)
         command = ["minio", "server", self.data("store"), "--address", f":{S3_PORT}"]
         login = {"MINIO_ROOT_USER": "corelog", "MINIO_ROOT_PASSWORD": self.secret}
-        store = self.start("store", command, MINIO_UPDATE="off", MINIO_BROWSER="off", MINIO_CI_CD="on", **login)
+        store = self.start_process("store", command, MINIO_UPDATE="off", MINIO_BROWSER="off", MINIO_CI_CD="on", **login)
         store.wait_until_listening(S3_PORT)
         return store
 
@@ -114,38 +120,28 @@ class Cluster:
         if node == MIRROR:
             command += ["--mirror-dir=mirrors"]
         else:
-            command += ["--controllers", ",".join(f"{it}@{address(it)}:{CLUSTER_PORT}" for it in NODES)]
+            command += ["--controllers", controller_list({it: f"{address(it)}:{CLUSTER_PORT}" for it in NODES})]
             command += ["--set=default.replication.factor=3", "--remote-store=s3://bucket/soak"]
             # Uploads are not read back, so the downloaded bytes are evidence of consumers that read from the store.
             command += [f"--remote-endpoint=http://{address(CLIENTS)}:{S3_PORT}", "--remote-verify=false"]
-        return self.start(f"node-{node}", command, AWS_ACCESS_KEY_ID="corelog", AWS_SECRET_ACCESS_KEY=self.secret)
+        login = {"AWS_ACCESS_KEY_ID": "corelog", "AWS_SECRET_ACCESS_KEY": self.secret}
+        return self.start_process(f"node-{node}", command, **login)
 
     def data(self, server):
         return self.work / f"data/{server}"
 
-    def check(self):
+    def entry_nodes(self):
+        return NODES
+
+    def check_running(self):
+        """Checks the S3 server and the clients too."""
         for process in self.processes:
             process.check()
 
-    def attempt(self, words, nodes=NODES):
-        """Runs a `corelog` command as the super user, or offline without `nodes`. Logs the command and its output."""
-        command = [self.binary, *words.split()]
-        command += ["-b", bootstrap(nodes), "--command-config=tls/client-admin.properties"] if nodes else []
-        streams = {"stdin": subprocess.DEVNULL, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
-        result = subprocess.run(command, text=True, timeout=2 * TIMEOUT_S, cwd=self.work, **streams)
-        with (self.work / "logs/commands.log").open("a") as log:
-            print(f"{time.strftime('%T')} corelog {words}: status {result.returncode}\n{result.stdout}", file=log)
-        return result
-
-    def run(self, words, nodes=NODES):
-        result = self.attempt(words, nodes)
-        if result.returncode != 0:
-            raise Failure(f"`corelog {words}` exited with status {result.returncode}: {result.stdout[-500:]}")
-
-    def wait_for_success(self, words, nodes=NODES):
+    def wait_for_success(self, words, through=None):
         def succeeds():
-            self.check()
-            return self.attempt(words, nodes).returncode == 0
+            self.check_running()
+            return self.attempt(words, through).returncode == 0
 
         wait_until(f"the success of `corelog {words}`", succeeds, interval_s=1)
 
@@ -160,7 +156,7 @@ class Cluster:
 
     def wait_until_healthy(self):
         def are_in_sync():
-            self.check()
+            self.check_running()
             return all(self.get(node, "/ready?in-sync=1") is not None for node in self.nodes)
 
         wait_until("all nodes to be in sync", are_in_sync, interval_s=0.5)

@@ -95,13 +95,13 @@ class Load:
         variables["PYTHONPATH"] = f"{Path(__file__).resolve().parent}:{os.environ['PYTHONPATH']}"
         commands = {name: [sys.executable, "-m", f"clients.{name}"] for name in PYTHON_CLIENTS}
         commands["java-clients"] = [*JAVA, "Clients"]
-        self.clients = [cluster.start(name, command, **variables) for name, command in commands.items()]
+        self.clients = [cluster.start_process(name, command, **variables) for name, command in commands.items()]
         self.read_bytes = dict.fromkeys(self.clients, 0)
         # A killed application leaves its copy of RocksDB in the temporary directory.
         temporary = cluster.work / "tmp"
         temporary.mkdir()
         streams = [*JAVA, f"-Djava.io.tmpdir={temporary}", "-Dapplication.config=streams.properties", "WordCount"]
-        self.streams = cluster.start("streams", [*streams, "run", bootstrap(), cluster.data("streams")])
+        self.streams = cluster.start_process("streams", [*streams, "run", bootstrap(), cluster.data("streams")])
 
     def reports(self):
         """Yields the words of each complete line that the clients have printed since the last call."""
@@ -113,7 +113,7 @@ class Load:
                     yield line.decode(errors="replace").split()
 
     def finish(self):
-        self.cluster.check()
+        self.cluster.check_running()
         for client in self.clients:
             client.should_run = False
         (self.cluster.work / "stop").touch()

@@ -83,7 +83,7 @@ class Monitor:
         end = self.now() + seconds
         while (left := end - self.now()) > 0:
             time.sleep(min(0.5, left))
-            self.cluster.check()
+            self.cluster.check_running()
             if self.error:
                 raise Failure(self.error)
             if stalled := [name for name, it in self.results.progress.items() if it.stall_s(self.now()) > MAX_STALL_S]:

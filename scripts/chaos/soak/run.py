@@ -18,7 +18,7 @@ from pathlib import Path
 import checks
 import report
 from brokers import eventually
-from cluster import MIRROR_NAME, Cluster
+from cluster import MIRROR_NAME, SoakCluster
 from faults import Faults
 from load import Load
 from monitor import Metrics, Monitor, deleted_files
@@ -83,7 +83,7 @@ def audit(cluster, audits):
 
     def problem(words, nodes):
         result = cluster.attempt(words, nodes)
-        return f"status {result.returncode}: {result.stdout[-300:]}" if result.returncode else ""
+        return f"status {result.returncode}: {(result.stdout + result.stderr)[-300:]}" if result.returncode else ""
 
     eventually(are_released, 60, 1)
     cluster.run(f"mirror sync {MIRROR_NAME} --timeout 180s", [MIRROR])
@@ -91,7 +91,7 @@ def audit(cluster, audits):
     audits["remote verify"] = problem("remote verify", NODES)
     for node in cluster.nodes.values():
         node.shut_down()
-    audits["log verify"] = "".join(problem(f"log verify data/{node}", None) for node in cluster.nodes)
+    audits["log verify"] = "".join(problem(f"log verify data/{node}", []) for node in cluster.nodes)
     panicked = [it.log.name for it in cluster.nodes.values() if b"panicked at" in it.log.read_bytes()]
     audits["no panic"] = ", ".join(panicked)
 
@@ -114,7 +114,7 @@ def soak(work, out, results):
     binary = install_binary(work)
     results.build = describe(binary)
     with contextlib.ExitStack() as cleanup:
-        cluster = Cluster(binary, work, cleanup)
+        cluster = SoakCluster(binary, work, cleanup)
         load = Load(cluster, results.options)
         with Monitor(cluster, load, results) as monitor:
             faults = Faults(cluster, load.streams, monitor, results.options)

@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import samples
-from brokers import TIMEOUT_S, Broker, exit_on_sigterm, free_port, wait_until
+from brokers import TIMEOUT_S, Broker, Cluster, controller_list, exit_on_sigterm, free_port, wait_until
 from clients import Program, Python, Refused, from_message, to_message
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
@@ -56,23 +56,30 @@ class Node(Broker):
         self.wait_until("the broker", lambda: is_ready() and self.get("/subjects") is not None, ignoring=OSError)
 
 
-class Cluster:
-    """Running nodes, and a topic for each format. `expected` has the records of each topic."""
+class RegistryCluster(Cluster):
+    """Nodes with a topic for each format. `expected` has the records of each topic."""
 
-    def __init__(self, nodes):
-        self.nodes = nodes
-        self.settings = {"bootstrap.servers": ",".join(node.address for node in nodes), "log_level": 2}
+    def start_nodes(self, folder, size):
+        peers = {number: f"127.0.0.1:{free_port()}" for number in range(size)}
+        for number in peers:
+            node = self.start(number, Node(folder, number, controller_list(peers) if size > 1 else None))
+            self.addresses[number] = node.address
+        for node in self.nodes.values():
+            node.wait_until_ready()
+
+    def create_topics(self):
+        self.settings = {"bootstrap.servers": self.bootstrap(), "log_level": 2}
         self.admin = AdminClient(self.settings)
         self.producer = Producer({**self.settings, "enable.idempotence": True, "linger.ms": 0})
         self.expected = {}
         validated = {"confluent.value.schema.validation": "true"}
-        topics = [NewTopic(topic, 1, len(nodes), config=validated) for topic in TOPICS.values()]
-        for created in self.admin.create_topics([*topics, NewTopic("guids", 1, len(nodes))]).values():
+        topics = [NewTopic(topic, 1, len(self.nodes), config=validated) for topic in TOPICS.values()]
+        for created in self.admin.create_topics([*topics, NewTopic("guids", 1, len(self.nodes))]).values():
             created.result()
 
     def urls(self):
         """Returns an endless sequence, so that consecutive calls of the clients go to different nodes and ports."""
-        running = [node for node in self.nodes if not node.ended()]
+        running = [node for node in self.nodes.values() if not node.ended()]
         return itertools.cycle([node.url for node in running] + [running[0].root_url])
 
     def produce(self, topic, message):
@@ -99,18 +106,14 @@ class Cluster:
 
 @contextlib.contextmanager
 def start_cluster(size):
-    controllers = ",".join(f"{number}@127.0.0.1:{free_port()}" for number in range(size)) if size > 1 else None
-    with tempfile.TemporaryDirectory(prefix="corelog-schemas-") as folder, contextlib.ExitStack() as stack:
-        nodes = [stack.enter_context(Node(Path(folder), number, controllers)) for number in range(size)]
+    with tempfile.TemporaryDirectory(prefix="corelog-schemas-") as folder, RegistryCluster() as cluster:
         try:
-            for node in nodes:
-                node.wait_until_ready()
-            yield Cluster(nodes)
-            for node in nodes:
-                node.check_running()
+            cluster.start_nodes(Path(folder), size)
+            cluster.create_topics()
+            yield cluster
+            cluster.check_running()
         except BaseException:
-            for node in nodes:
-                print(f"--- {node.log.name}", *node.printed().splitlines()[-15:], sep="\n")
+            cluster.print_logs()
             raise
 
 
@@ -136,7 +139,7 @@ class Clients:
         for schema_type, topic in TOPICS.items():
             for client in self.all[version - 1 :] + self.all[: version - 1]:
                 self.send(cluster, client, next(urls), topic, schema_type, version)
-            for node in cluster.nodes:
+            for node in cluster.nodes.values():
                 if not node.ended():
                     same(f"versions of {topic}", node.get(f"/subjects/{topic}-value/versions"), VERSIONS[:version])
         print(f"pass  each client registers and writes version {version} in each format")
@@ -228,7 +231,7 @@ class Writer:
 
 def kill_leader_during_registrations(cluster):
     """Returns the killed node and the writers."""
-    writers = [Writer(cluster.nodes, number) for number in range(len(cluster.nodes))]
+    writers = [Writer(list(cluster.nodes.values()), number) for number in cluster.nodes]
     stop = threading.Event()
 
     def wait_for_registrations(runs):
@@ -259,7 +262,7 @@ def check_registrations(cluster, writers):
         for _, schema_id, schema in writer.acknowledged:
             same(f"schema of id {schema_id}", schemas.setdefault(schema_id, schema), schema)
     same("number of distinct schemas", len(set(map(json.dumps, schemas.values()))), len(schemas))
-    for node in cluster.nodes:
+    for node in cluster.nodes.values():
         stored = {(entry["subject"], entry["version"]): entry["id"] for entry in node.get("/schemas")}
         for writer in writers:
             for version, schema_id, _ in writer.acknowledged:
@@ -286,7 +289,7 @@ def check_cluster(clients):
         clients.write(cluster, 1)
         killed, writers = kill_leader_during_registrations(cluster)
         print("pass  registrations continue after a kill -9 of the leader")
-        for node in cluster.nodes:
+        for node in cluster.nodes.values():
             if node is not killed:
                 node.wait_until_ready()
         clients.write(cluster, 2)

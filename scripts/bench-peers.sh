@@ -6,8 +6,7 @@
 #
 # Needs Python 3.11 with venv, a JDK (17 or later) and Maven. Installing the peers of `paper` also needs Go and
 # micromamba. The peers are installed once, without root, in $XDG_CACHE_HOME/corelog-bench/peers.
-#   NEW        Corelog binary under test (this repository's release build)
-#   BENCH_BIN  directory with loadgen (this repository's release build)
+# BROKER, LOADGEN and BENCH_BIN are as for scripts/bench.sh.
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/.." && pwd)
 MATPLOTLIB=3.11.2
@@ -17,6 +16,4 @@ if ! [ -f "$VENV/.complete" ]; then
   "$VENV/bin/pip" install --quiet --disable-pip-version-check "matplotlib==$MATPLOTLIB"
   touch "$VENV/.complete"
 fi
-RELEASE=${CARGO_TARGET_DIR:-$ROOT/target}/release
-export NEW=${NEW:-$RELEASE/corelog} BENCH_BIN=${BENCH_BIN:-$RELEASE}
 PYTHONPATH=$ROOT/scripts/bench:$ROOT/scripts/lib exec "$VENV/bin/python" -B -m peers "$@"

@@ -59,9 +59,10 @@
 #   Other defaults here: ROUNDS=3, SETTLE=5, RUN_GB=40, KAFKA_VERSION=4.4.0. Disturbed runs are not repeated.
 #
 # Needs Python 3. Kafka needs a JDK, and Maven unless KAFKA_LIBS is set. The brokers are started on free ports.
-#   NEW           Corelog binary under test (this repository's release build)
+#   BROKER        Corelog binary under test (in BENCH_BIN). NEW is another name, and takes precedence
+#   LOADGEN       loadgen binary (in BENCH_BIN)
 #   NEW_FLAGS     with BASE, SOLO or `sustained`, more flags for the binary under test, such as "--io epoll"
-#   BENCH_BIN     directory with loadgen, floor and journal-bench (this repository's release build)
+#   BENCH_BIN     directory with corelog, loadgen, floor and journal-bench (target/release-lto)
 #   BUDGETS=1     fail if a count exceeds its budget; otherwise the comparison is only printed
 #   OUT           results directory (bench-results/DATE-CPUS)
 #   DATA          data directory on the disk under test, deleted afterwards ($TMPDIR/corelog-bench)
@@ -82,14 +83,7 @@
 #   TRIES         maximum attempts of a run that other processes disturb; the least disturbed counts (3)
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/.." && pwd)
-if [ -z "${BENCH_BIN:-}" ]; then
-  BENCH_BIN=${CARGO_TARGET_DIR:-$ROOT/target}/release
-  NEEDED="loadgen floor journal-bench"; [ -n "${NEW:-}" ] || NEEDED+=" corelog"
-  for BIN in $NEEDED; do
-    [ -x "$BENCH_BIN/$BIN" ] || (cd "$ROOT" && cargo build --release -p corelog -p corelog-loadgen -p corelog-journal-bench)
-  done
-fi
-export BENCH_BIN PYTHONDONTWRITEBYTECODE=1
+export PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$ROOT/scripts/lib
 if [ "${1:-}" = sustained ]; then
   shift
   [ -z "${SOLO:-}" ] || CONTESTANTS=${CONTESTANTS:-new}

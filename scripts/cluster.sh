@@ -26,7 +26,8 @@
 #                    apart[:K]: K dedicated controllers, with ids from 3000
 #   CLUSTER_NET      script that defines net_run, net_up, net_cut, net_clients, net_dial, net_heal and net_down
 set -euo pipefail
-root=$(cd "$(dirname "$0")/.." && pwd)
+ROOT=$(cd "$(dirname "$0")/.." && pwd)
+source "$ROOT/scripts/lib/binaries.sh"
 first_port=${CLUSTER_PORT:-24000}
 dir=${CLUSTER_DIR:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-cluster-$first_port}
 if [ -n "${CLUSTER_NET:-}" ]; then
@@ -89,7 +90,7 @@ launch() {
 start() {
     local count=$1 quorum=${CLUSTER_QUORUM:-combined} racks controllers=() voters=() id number setting command
     for id in $(list ids); do alive "$id" && die "node $id is still running; run 'scripts/cluster.sh wipe' first"; done
-    [ -n "${BROKER:-}" ] || (cd "$root" && cargo build --release --quiet)
+    build_broker
     wipe
     mkdir -p "$dir"
     IFS=, read -ra racks <<<"${2:-}"
@@ -102,7 +103,7 @@ start() {
     printf '%s\n' "${controllers[@]}" > "$dir/controllers"
     cat "$dir/controllers" "$dir/ids" | sort -nu > "$dir/all"
     for id in $(list all); do
-        command=("${BROKER:-$root/target/release/corelog}" --node-id "$id" --controllers "$(joined "${voters[@]}")"
+        command=("$BROKER" --node-id "$id" --controllers "$(joined "${voters[@]}")"
             --cluster-listen "127.0.0.1:$(port "$id" 1)" --listen "127.0.0.1:$(port "$id")"
             --advertise "${CLUSTER_HOST:-127.0.0.1}:$(port "$id")" --http "127.0.0.1:$(port "$id" 2)")
         ! grep -qx "$id" "$dir/controllers" || command+=(--controller-listen "${CLUSTER_HOST:-127.0.0.1}:$(port "$id" 3)")

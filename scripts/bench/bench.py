@@ -4,13 +4,10 @@ import collections, contextlib, csv, json, math, os, platform, re, shutil, signa
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
-import counters, wire
+import binaries, counters, wire
 from brokers import Broker, Cluster, controller_list, free_port, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
-BIN = Path(os.environ["BENCH_BIN"])
-NEW = os.environ.get("NEW") or BIN / "corelog"
 LIBS = os.environ.get("KAFKA_LIBS", "")
 CPUS = os.cpu_count()
 SECONDS = float(os.environ.get("SECONDS_EACH", 5))
@@ -176,7 +173,7 @@ def voters(nodes):
 class Corelog(Node):
     is_corelog = True
 
-    def __init__(self, name, binary=NEW, settings=None, flags=(), memory=MEMORY):
+    def __init__(self, name, binary=binaries.BROKER, settings=None, flags=(), memory=MEMORY):
         super().__init__(name, settings=settings)
         self.binary, self.flags, self.memory = Path(binary).resolve(), flags, memory
         self.metrics_port = free_port()
@@ -259,7 +256,7 @@ def loadgen(broker, command, topic, options, tag):
     path.unlink(missing_ok=True)
     if command == "produce" and not option(options, "--records"):
         options += f" --records {broker.max_run_bytes() / option(options, '--record-bytes'):.0f}"
-    words = [BIN / "loadgen", command, "--bootstrap", f"127.0.0.1:{broker.port}", "--topic", topic, "--json", path,
+    words = [binaries.LOADGEN, command, "--bootstrap", f"127.0.0.1:{broker.port}", "--topic", topic, "--json", path,
              *options.split()]
     counting = broker.counters()
     process = subprocess.Popen(words, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
@@ -412,7 +409,7 @@ def profile():
 
 
 def engine():
-    out = subprocess.run([BIN / "journal-bench", "--dir", DATA / "journal-bench"], check=True, capture_output=True, text=True)
+    out = subprocess.run([binaries.JOURNAL_BENCH, "--dir", DATA / "journal-bench"], check=True, capture_output=True, text=True)
     (OUT / "engine.csv").write_text(out.stdout)
     print(out.stdout)
 
@@ -459,6 +456,7 @@ def environment(runs):
 
 def prepare(runs):
     """Sets the priority, creates the directories and describes the machine. `runs` describes one round."""
+    binaries.require(binaries.BROKER, binaries.LOADGEN)
     if NICE:
         os.nice(NICE)  # inherited by the brokers and loadgen alike
         prioritise("self")
@@ -472,6 +470,10 @@ def begin(wanted, known):
     unknown = [name for name in wanted if name not in known]
     if unknown:
         sys.exit(f"unknown workload {unknown[0]}; expected one of: {' '.join(known)}")
+    if "large" in wanted:
+        binaries.require(binaries.FLOOR)
+    if "engine" in wanted:
+        binaries.require(binaries.JOURNAL_BENCH)
     prepare(f"{WARMUP} s warm-up and {SECONDS} s measured, on warm brokers")
     print("  ".join(COLUMNS))
     return Results()

@@ -4,7 +4,7 @@
 #   load   the traffic of ten consoles and one search raises the produce p99 at half load by at most 1.2 times
 #   idle   an unused console adds at most 10 MB of memory and 0.1 % of a CPU
 # The default is all parts. A part that misses its limit fails the script. --help lists the sizes and durations.
-#   BROKER, LOADGEN  binaries (the release build)
+#   BROKER, LOADGEN  binaries (the release-lto build)
 #   BASE             for `idle`: a broker from before the console, compared in addition to --console off
 #   CLUSTER_PORT     first of 30 ports (27400)
 set -euo pipefail
@@ -12,6 +12,8 @@ ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 source "$ROOT/scripts/lib/steps.sh"
 install_missing python3:python3-venv chromium:chromium
 source "$ROOT/scripts/lib/web-tools.sh"
-RELEASE=$(cd "$ROOT" && realpath -m "${CARGO_TARGET_DIR:-target}/release")
-export BROKER=${BROKER:-$RELEASE/corelog} LOADGEN=${LOADGEN:-$RELEASE/loadgen} CLUSTER_PORT=${CLUSTER_PORT:-27400}
+source "$ROOT/scripts/lib/binaries.sh"
+use_binary BROKER corelog release-lto
+use_binary LOADGEN loadgen release-lto
+export CLUSTER_PORT=${CLUSTER_PORT:-27400}
 "$PYTHON" "$ROOT/scripts/bench/console.py" "$@"

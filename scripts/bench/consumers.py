@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Measures what consumers cost each other and the producers. Prints one line for each case, binary and round.
 
-Usage: scripts/bench/consumers.py BINARY[,BINARY...] [CASE...]
+Usage: scripts/bench/consumers.py [BINARY[,BINARY...]] [CASE...]
   backlog    20 consumers read the same topic from the disk beside a producer: disk reads, evictions and produce p99
   hot        the part of the cache that one partition uses on eight shards
   commits    asynchronous offset commits per second on one connection
@@ -11,20 +11,20 @@ Usage: scripts/bench/consumers.py BINARY[,BINARY...] [CASE...]
   java       broker CPU while Kafka's Java producer and consumer move 2,000 records/s through 2,000 partitions
   librdkafka the same with kcat
   KAFKA_LIBS     directory of Kafka's jars, for `java`; see scripts/lib/kafka-libs.sh
-  LOADGEN        loadgen binary (the release build)
+  BROKER         broker binary, if no BINARY is given (the release-lto build)
+  LOADGEN        loadgen binary (the release-lto build)
   ROUNDS         rounds, in which the binaries alternate (3)
   PRODUCE_MB_S   rate of the producer in `backlog`; use half of its maximum (120)
 """
 
 import contextlib, itertools, json, os, pathlib, re, statistics, subprocess, sys, tempfile, threading, time, urllib.request
 
-ROOT = pathlib.Path(__file__).resolve().parents[2]
 sys.dont_write_bytecode = True
-sys.path.insert(0, str(ROOT / "scripts/lib"))
+sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
+import binaries
 import wire
 from brokers import Broker, Cluster, controller_list, exit_on_sigterm, free_port, size_mib, wait_until
 
-LOADGEN = os.environ.get("LOADGEN", ROOT / "target/release/loadgen")
 PRODUCE_MB_S = int(os.environ.get("PRODUCE_MB_S", 120))
 BATCHES = ["--record-bytes", "1024", "--batch-records", "60"]
 CONSUMERS = 20
@@ -52,7 +52,7 @@ class Node(Broker):
         self.start().wait_until_started()
 
     def loadgen(self, command, topic, *flags):
-        return [LOADGEN, command, "-q", "-b", f"127.0.0.1:{self.port}", "--topic", topic, *self.client_flags, *flags]
+        return [binaries.LOADGEN, command, "-q", "-b", f"127.0.0.1:{self.port}", "--topic", topic, *self.client_flags, *flags]
 
     def run(self, command, topic, *flags):
         report = self.data.parent / "report.json"
@@ -241,12 +241,14 @@ def librdkafka(binary, folder):
 
 def main():
     cases = {case.__name__: case for case in (backlog, hot, commits, follower, buffers, tls, java, librdkafka)}
-    if len(sys.argv) < 2 or not set(sys.argv[2:]) <= set(cases):
+    names = sys.argv[1:]
+    brokers = names.pop(0).split(",") if names and names[0] not in cases else [binaries.BROKER]
+    if not set(names) <= set(cases) or {"-h", "--help"} & set(brokers):
         sys.exit(__doc__)
-    binaries = sys.argv[1].split(",")
-    for name in sys.argv[2:] or cases:
+    binaries.require(*brokers, binaries.LOADGEN)
+    for name in names or cases:
         for number in range(1, int(os.environ.get("ROUNDS", 3)) + 1):
-            for binary in binaries if number % 2 else reversed(binaries):
+            for binary in brokers if number % 2 else reversed(brokers):
                 with tempfile.TemporaryDirectory(prefix="corelog-consumers-") as folder:
                     values = cases[name](binary, pathlib.Path(folder))
                 shown = (f"{key}={value:.{0 if value >= 100 else 2}f}" for key, value in values.items())

@@ -3,6 +3,7 @@
 import json, os, statistics, subprocess, sys, time
 
 import bench, interference
+import binaries
 from bench import DATA, PRODUCE, ROUNDS, SECONDS, WARMUP
 
 WORKLOADS = [*PRODUCE, "large-rf3", "small-rf3", "low-rf3", "idle-cluster", "shards", *interference.MAX_P99_RATIO]
@@ -97,7 +98,7 @@ def floor(results, workload, number, options):
     """Runs the floor with the batch size, connections and requests in flight of the loadgen options."""
     bench.wait_for_quiet()
     words = bench.without(options, "--create", "--record-bytes").replace("--batch-bytes", "--frame-bytes").split()
-    output = subprocess.check_output([bench.BIN / "floor", "--dir", DATA, "--duration", str(SECONDS), *words])
+    output = subprocess.check_output([binaries.FLOOR, "--dir", DATA, "--duration", str(SECONDS), *words])
     results.add_row(workload, "floor", number, "produce", ok=True, **json.loads(output))
 
 

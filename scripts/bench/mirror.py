@@ -8,6 +8,7 @@ compilation does count. All MB are record values.
 import contextlib, json, os, statistics, subprocess, sys, time
 
 import bench
+import binaries
 from bench import DATA, ROUNDS
 import wire
 from brokers import Broker, exit_on_sigterm, wait_until
@@ -48,7 +49,7 @@ def connect(broker):
 
 
 def run_mirror_command(target, command, *flags):
-    words = [bench.NEW, "mirror", command, "source", *flags, "--json", "-b", f"127.0.0.1:{target.port}"]
+    words = [binaries.BROKER, "mirror", command, "source", *flags, "--json", "-b", f"127.0.0.1:{target.port}"]
     return json.loads(subprocess.run(words, check=True, stdout=subprocess.PIPE).stdout)
 
 

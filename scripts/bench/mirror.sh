@@ -12,7 +12,7 @@
 #   PARTITIONS_MEMORY     --memory of the mirror's node in MiB, for `partitions` (512)
 #   MIRROR_MAKER_VERSION  version of MirrorMaker, downloaded once with Maven (4.3.1)
 #   BUDGETS=1             exit with status 1 if a target is missed
-# NEW, BENCH_BIN, OUT, DATA, MEMORY and ROUNDS are as for scripts/bench.sh. BROKER is another name for NEW.
+# BROKER, LOADGEN, BENCH_BIN, OUT, DATA, MEMORY and ROUNDS are as for scripts/bench.sh.
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 KAFKA_VERSION=4.4.0 source "$ROOT/scripts/lib/kafka-libs.sh"
@@ -23,6 +23,6 @@ if ! [ -f "$MIRROR_MAKER_LIBS/.complete" ]; then
     -DoutputDirectory="$MIRROR_MAKER_LIBS" -Dkafka.version="$VERSION"
   touch "$MIRROR_MAKER_LIBS/.complete"
 fi
-export BENCH_BIN=${BENCH_BIN:-${CARGO_TARGET_DIR:-$ROOT/target}/release} PYTHONDONTWRITEBYTECODE=1
-export KAFKA_LIBS MIRROR_MAKER_LIBS NEW=${NEW:-${BROKER:-}}
+export PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$ROOT/scripts/lib
+export KAFKA_LIBS MIRROR_MAKER_LIBS
 exec python3 -u "$ROOT/scripts/bench/mirror.py" "$@"

@@ -20,8 +20,8 @@
 #   BROKERS     brokers to run, in order (corelog kafka)
 #   SESSION     session timeout in seconds (10); other group settings are Kafka's defaults
 #   QUIET       seconds without a change until a group counts as stable (7); must exceed the 5 s heartbeat interval
-#   BIN         broker binary (the release build, built if missing)
-#   COMMIT      commit of BIN, for the report (HEAD)
+#   BROKER      broker binary (the release-lto build)
+#   COMMIT      commit of BROKER, for the report (HEAD)
 #   KAFKA_LIBS  directory of Kafka 4.1 jars (downloaded once with Maven)
 #   NICE        nice level of the brokers and clients, such as -15 on a busy machine (0)
 #   HOLD        pause between trials while this file exists
@@ -38,11 +38,8 @@ CACHE=${XDG_CACHE_HOME:-$HOME/.cache}/corelog-bench
 source "$ROOT/scripts/lib/kafka-libs.sh"
 compgen -G "$KAFKA_LIBS/kafka-server-4*.jar" >/dev/null || die "no Kafka 4 jars found in KAFKA_LIBS"
 
-if [ -z "${BIN:-}" ]; then
-  BIN=${CARGO_TARGET_DIR:-$ROOT/target}/release/corelog
-  [ -x "$BIN" ] || (cd "$ROOT" && cargo build --release -p corelog)
-fi
-[ -x "$BIN" ] || die "there is no broker at $BIN"
+source "$ROOT/scripts/lib/binaries.sh"
+use_binary BROKER corelog release-lto
 COMMIT=${COMMIT:-$(git -C "$ROOT" rev-parse --short HEAD 2>/dev/null || echo '?')}
 
 PROGRAM=$CACHE/rebalance-$(cat "$ROOT"/scripts/bench/rebalance/* | sha256sum | cut -c1-16)
@@ -64,7 +61,7 @@ finish() { [ -z "$CHILD" ] || { kill "$CHILD" && wait "$CHILD"; } 2>/dev/null ||
 trap finish EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM
-"$PROGRAM" -corelog "$BIN" -kafka-libs "$KAFKA_LIBS" -data "$WORK" -commit "$COMMIT" -hold "${HOLD:-}" -nice "$NICE" \
+"$PROGRAM" -corelog "$BROKER" -kafka-libs "$KAFKA_LIBS" -data "$WORK" -commit "$COMMIT" -hold "${HOLD:-}" -nice "$NICE" \
   -out "${OUT:-$ROOT/bench-results/$(date +%F)-$(nproc)cpus/group-$MEMBERS}" -members "$MEMBERS" \
   -partitions "${PARTITIONS:-400}" -rounds "${ROUNDS:-3}" -events "${EVENTS:-3}" -session "${SESSION:-10}" \
   -quiet "${QUIET:-7}" -brokers "${BROKERS:-corelog kafka}" ${1:+-protocols "$*"} &

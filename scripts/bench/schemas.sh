@@ -7,10 +7,8 @@
 #   validation  the broker's CPU per GB for the workload `mid`, with validation on and off in turn (at most 10 % more)
 #
 #   SCHEMAS  number of schemas for `lookup` (10000). Each 1,000 need 128 MiB of MEMORY
-#   BROKER   broker binary (the release build)
-# BENCH_BIN, OUT, DATA, MEMORY, ROUNDS (8), SECONDS_EACH and QUIET_WAIT are as for scripts/bench.sh.
+# BROKER, LOADGEN, BENCH_BIN, OUT, DATA, MEMORY, ROUNDS (8), SECONDS_EACH and QUIET_WAIT are as for scripts/bench.sh.
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
-export BENCH_BIN=${BENCH_BIN:-${CARGO_TARGET_DIR:-$ROOT/target}/release} PYTHONDONTWRITEBYTECODE=1
-export NEW=${BROKER:-} ROUNDS=${ROUNDS:-8}
+export PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$ROOT/scripts/lib ROUNDS=${ROUNDS:-8}
 exec python3 -u "$ROOT/scripts/bench/schemas.py" "$@"

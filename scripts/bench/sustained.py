@@ -4,6 +4,7 @@ import collections, contextlib, csv, mmap, os, re, shutil, signal, statistics, s
 from concurrent.futures import ThreadPoolExecutor
 
 import bench, compare_builds, counters, data_path, targets, wire
+import binaries
 from bench import DATA, OUT, ROUNDS
 from brokers import Failure, exit_on_sigterm, size_mib, wait_until
 
@@ -187,7 +188,7 @@ def run_loadgen(broker, case, tag, warmup, duration, on_second=lambda second: No
     min_free = max(MIN_FREE_BYTES, shutil.disk_usage(DATA).free - bench.RUN_GB * 1e9)
     output = ""
     is_full = False
-    with subprocess.Popen([bench.BIN / "loadgen", "run", case.workload, "--json", path, *options.split()],
+    with subprocess.Popen([binaries.LOADGEN, "run", case.workload, "--json", path, *options.split()],
                           stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
         try:
             for line in process.stdout:
@@ -288,7 +289,7 @@ def measure_quick_start(broker):
     for command in ["create", "produce", "consume"]:
         subprocess.run([broker.binary, "topic", command, "greetings", "--bootstrap-server", address],
                        input=b"hello\n", stdout=subprocess.DEVNULL, check=True)
-    load = subprocess.run([bench.BIN / "loadgen", "run", "--quiet", "--bootstrap", address], stdout=subprocess.DEVNULL)
+    load = subprocess.run([binaries.LOADGEN, "run", "--quiet", "--bootstrap", address], stdout=subprocess.DEVNULL)
     data = broker.dir / "data"
     wait_until("the deletion of loadgen's topic", lambda: not any(data.glob("loadgen-*")), bench.FILES_GONE_SECONDS)
     wait_for_trash(broker)

@@ -3,6 +3,7 @@
 import contextlib, json, os, shutil, signal, statistics, subprocess, sys, time
 
 import bench, counters
+import binaries
 from bench import DATA, OUT, PRODUCE, ROUNDS, SECONDS
 from brokers import Broker, free_port, wait_until
 from interference import request
@@ -47,7 +48,7 @@ def write(broker, topic, gigabytes, options):
 
 def wait_for_eviction(broker, max_local_bytes):
     def is_evicted():
-        words = [bench.NEW, "remote", "status", "--json", "-b", f"127.0.0.1:{broker.port}"]
+        words = [binaries.BROKER, "remote", "status", "--json", "-b", f"127.0.0.1:{broker.port}"]
         partitions = json.loads(subprocess.run(words, capture_output=True).stdout)["partitions"]
         return all(it["lag_bytes"] == 0 and it["local_bytes"] <= max_local_bytes for it in partitions if it["topic"] == TOPIC)
     wait_until("the upload", is_evicted)

@@ -9,9 +9,9 @@
 #   GB            size of the history for `read` and `interference` (5)
 #   JOIN_GB       size of the partition for `join` (2)
 #   PROFILE=1     `read` also profiles the broker; needs perf
-# NEW, BENCH_BIN, OUT, DATA, ROUNDS and SECONDS_EACH are as for scripts/bench.sh.
+# BROKER, LOADGEN, BENCH_BIN, OUT, DATA, ROUNDS and SECONDS_EACH are as for scripts/bench.sh.
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 source "$ROOT/scripts/lib/minio.sh"
-export BENCH_BIN=${BENCH_BIN:-${CARGO_TARGET_DIR:-$ROOT/target}/release} PYTHONDONTWRITEBYTECODE=1
+export PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$ROOT/scripts/lib
 exec python3 "$ROOT/scripts/bench/tiered.py" "$@"

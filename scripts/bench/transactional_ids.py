@@ -4,7 +4,7 @@
 Starts three nodes with --memory 512MiB each, and one coordinator for all ids. Registers the ids, kills that
 coordinator, and later restarts all nodes. After each step, a sample of the ids must still fence their previous producers.
 
-Usage: [BROKER=path] scripts/bench/transactional_ids.py [IDS]
+Usage: [BROKER=path] scripts/bench/transactional_ids.py [IDS]   (the release-lto build, 500000)
 """
 
 import os
@@ -16,10 +16,11 @@ import time
 import urllib.request
 from pathlib import Path
 
-SCRIPTS = Path(__file__).resolve().parents[1]
-sys.path.insert(0, str(SCRIPTS / "lib"))
-from wire import Client, text  # noqa: E402
+sys.path.insert(0, str(Path(__file__).resolve().parents[1] / "lib"))
+import binaries
+from wire import Client, text
 
+SCRIPTS = Path(__file__).resolve().parents[1]
 IDS = int(sys.argv[1]) if len(sys.argv) > 1 else 500_000
 PORT = int(os.environ.setdefault("CLUSTER_PORT", "24600"))
 CONNECTIONS, PIPELINED = 200, 10
@@ -112,6 +113,8 @@ def main():
     print(f"restart: loaded in {seconds:.2f} s after the last node was ready, old producers are fenced")
 
 
+binaries.require(binaries.BROKER)
+os.environ["BROKER"] = str(binaries.BROKER)
 try:
     main()
 finally:

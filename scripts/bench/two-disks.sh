@@ -5,12 +5,14 @@
 #   MB_PER_SECOND    write limit per disk (100)
 #   ROUNDS           number of rounds (5)
 #   SECONDS_EACH     measured seconds per run (5)
-#   BROKER, LOADGEN  binaries (the release build, else the debug build)
+#   BROKER, LOADGEN  binaries (the release-lto build, and the loadgen in the broker's directory)
 #   TMPDIR           directory for 8 GB of disk images; use /dev/shm so that they do not share a physical disk
 set -euo pipefail
 source "$(dirname "$0")/../lib/loop-disk.sh"
-own_broker
-LOADGEN=${LOADGEN:-$(dirname "$BROKER")/loadgen} RATE=$((${MB_PER_SECOND:-100} * 1000000))
+use_binary BROKER corelog release-lto
+LOADGEN=${LOADGEN:-$(dirname "$BROKER")/loadgen}
+use_binary LOADGEN loadgen release-lto
+RATE=$((${MB_PER_SECOND:-100} * 1000000))
 loop_disk 4G; loop_disk 4G
 
 # A cgroup (v1 or v2) limits its processes to RATE bytes per second on each disk.

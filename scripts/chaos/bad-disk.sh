@@ -7,7 +7,8 @@
 set -euo pipefail
 source "$(dirname "$0")/../lib/loop-disk.sh"
 source "$ROOT/scripts/lib/python-client.sh"
-own_broker; loop_disk 256M
+use_binary BROKER corelog release debug
+loop_disk 256M
 FLAGS=(--memory 64MiB --journal 32MiB)
 
 echo "--- a read-only disk"

@@ -32,8 +32,8 @@ if ! [ -f "$LIBS/.complete" ]; then
     javac -proc:none -d "$LIBS" -cp "$LIBS/*" "$HERE/RunningCount.java" >>"$WORK/log" 2>&1 &&
     touch "$LIBS/.complete" || die "Flink cannot be fetched, or the job does not compile"
 fi
-[ -n "${BROKER:-}" ] || (cd "$ROOT" && cargo build --release --quiet) || die "the broker does not build"
-BROKER=${BROKER:-$(cd "$ROOT" && realpath -m "${CARGO_TARGET_DIR:-target}")/release/corelog}
+source "$ROOT/scripts/lib/binaries.sh"
+build_broker
 BROKER_CMD="$BROKER serve --data-dir {data} --listen 127.0.0.1:{port} --memory 512MiB --journal 64MiB"
 BOOTSTRAP=127.0.0.1:${PORT:-$("$ROOT/scripts/lib/free-port.py")}
 

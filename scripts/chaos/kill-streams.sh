@@ -9,7 +9,8 @@
 #   KILLS          number of kills of the application, and of the broker (20)
 #   SEED           seed for the kill times (random, and printed)
 #   CHECK_TIMEOUT  seconds to wait for the application to catch up or restore (600)
-#   BROKER_CMD     broker command template, with {data}, {port} and {cores} (the release build, else the debug build).
+#   BROKER         broker binary (the release build, else the debug build)
+#   BROKER_CMD     broker command template, with {data}, {port} and {cores} (runs BROKER).
 #                  It gets SETTINGS as further arguments, each after --set unless it is interop/kafka-server.sh
 #   KILL_STREAMS_CACHE  cache directory for jars ($XDG_CACHE_HOME/corelog-kill-streams)
 set -uo pipefail
@@ -31,9 +32,9 @@ if ! [ -f "$LIBS/.complete" ]; then
   mvn -q -B -f "$HERE/pom.xml" dependency:copy-dependencies -DoutputDirectory="$LIBS" >>"$WORK/log" 2>&1 &&
     javac -d "$LIBS" -cp "$LIBS/*" "$HERE/WordCount.java" >>"$WORK/log" 2>&1 && touch "$LIBS/.complete" || die "Kafka Streams cannot be fetched"
 fi
-TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
-for BIN in "$TARGET/release/corelog" "$TARGET/debug/corelog"; do [ ! -x "$BIN" ] || break; done
-BROKER_CMD=${BROKER_CMD:-"$BIN serve --data-dir {data} --listen 127.0.0.1:{port} --advertise 127.0.0.1:{port} --cores {cores}"}
+source "$ROOT/scripts/lib/binaries.sh"
+[ -n "${BROKER_CMD:-}" ] || use_binary BROKER corelog release debug
+BROKER_CMD=${BROKER_CMD:-"$BROKER serve --data-dir {data} --listen 127.0.0.1:{port} --advertise 127.0.0.1:{port} --cores {cores}"}
 SETTINGS=(group.initial.rebalance.delay.ms=0 log.retention.check.interval.ms=1000 log.cleaner.backoff.ms=1000
   group.streams.num.standby.replicas=1 group.streams.{min.,}session.timeout.ms=10000 group.streams.{min.,}heartbeat.interval.ms=1000)
 if [[ $BROKER_CMD = *kafka-server.sh* ]]; then BROKER_CMD+=" ${SETTINGS[*]}"; else BROKER_CMD+=$(printf ' --set %s' "${SETTINGS[@]}"); fi

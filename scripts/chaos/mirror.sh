@@ -22,6 +22,7 @@ set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 KAFKA_VERSION=4.4.0 source "$ROOT/scripts/lib/kafka-libs.sh"
 source "$ROOT/scripts/lib/python-client.sh"
-[ -n "${BROKER:-}" ] || (cd "$ROOT" && cargo build --release --quiet)
-export BROKER=${BROKER:-$(cd "$ROOT" && realpath -m "${CARGO_TARGET_DIR:-target}")/release/corelog} KAFKA_LIBS
+source "$ROOT/scripts/lib/binaries.sh"
+build_broker
+export KAFKA_LIBS
 exec "$PYTHON" -u "$ROOT/scripts/chaos/mirror/cases.py" "$@"

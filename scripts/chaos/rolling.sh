@@ -15,14 +15,14 @@
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 . "$ROOT/scripts/lib/python-client.sh"
-TARGET=$(cd "$ROOT" && realpath -m "${CARGO_TARGET_DIR:-target}")
+source "$ROOT/scripts/lib/binaries.sh"
 [ $# -gt 0 ] || set -- restart replace-disks
-[ -n "${BROKER:-}" ] || (cd "$ROOT" && cargo build --release --quiet)
+build_broker
 if [[ " $* " == *" upgrade "* && -z "${OLD:-}" && -z "${NEXT:-}" ]]; then
   (cd "$ROOT" && CARGO_TARGET_DIR=$TARGET/next cargo build --release --quiet -p corelog --features engine/sim)
   NEXT=$TARGET/next/release/corelog
 fi
-export OLD=${OLD:-} BROKER=${BROKER:-$TARGET/release/corelog} CLUSTER_PORT=${CLUSTER_PORT:-27000}
+export OLD=${OLD:-} CLUSTER_PORT=${CLUSTER_PORT:-27000}
 export CLUSTER_FLAGS=${CLUSTER_FLAGS:---memory 512MiB --journal 64MiB}
 trap '"$ROOT/scripts/cluster.sh" wipe' EXIT
 for procedure in "$@"; do

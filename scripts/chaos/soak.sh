@@ -19,7 +19,7 @@ set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 HERE=$ROOT/scripts/chaos/soak
 STREAMS=$ROOT/scripts/chaos/kill-streams
-TARGET=$(cd "$ROOT" && realpath -m "${CARGO_TARGET_DIR:-target}")
+source "$ROOT/scripts/lib/binaries.sh"
 CACHE=${SOAK_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-soak}
 (
   source "$ROOT/scripts/lib/steps.sh"

@@ -5,6 +5,6 @@
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 . "$ROOT/scripts/lib/python-client.sh"
-[ -n "${BROKER:-}" ] || (cd "$ROOT" && cargo build --release --quiet)
-export BROKER=${BROKER:-$(cd "$ROOT" && realpath -m "${CARGO_TARGET_DIR:-target}")/release/corelog}
+source "$ROOT/scripts/lib/binaries.sh"
+build_broker
 exec "$PYTHON" -B "$ROOT/scripts/check/explain.py"

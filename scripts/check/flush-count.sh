@@ -6,14 +6,21 @@
 # Needs root for loop devices; exits with status 77 if they are unavailable.
 #   RECORDS        number of records (200)
 #   BROKER         broker binary (the release build, else the debug build)
-#   FAULTY_BROKER  broker binary that supports CORELOG_FAULT (the one built by `cargo test`)
+#   FAULTY_BROKER  broker binary that supports CORELOG_FAULT (BROKER if it does, else the one of `cargo test`,
+#                  which is built unless BROKER is set)
 set -euo pipefail
 source "$(dirname "$0")/../lib/loop-disk.sh"
 RECORDS=${RECORDS:-200}
 source "$ROOT/scripts/lib/python-client.sh"
-own_broker; loop_disk 512M
+GIVEN_BROKER=${BROKER:-}
+use_binary BROKER corelog release debug
+if [ -z "${FAULTY_BROKER:-}" ] && grep -qs CORELOG_FAULT "$BROKER"; then FAULTY_BROKER=$BROKER; fi
 FAULTY_BROKER=${FAULTY_BROKER:-$TARGET/debug/corelog}
-grep -qs CORELOG_FAULT "$FAULTY_BROKER" || "${CARGO:-cargo}" test --quiet --manifest-path "$ROOT/Cargo.toml" --package corelog --test process --no-run
+loop_disk 512M
+if ! grep -qs CORELOG_FAULT "$FAULTY_BROKER"; then
+  [ -z "$GIVEN_BROKER" ] || { echo "$FAULTY_BROKER does not support CORELOG_FAULT; set FAULTY_BROKER to a test build"; exit 1; }
+  "${CARGO:-cargo}" test --quiet --manifest-path "$ROOT/Cargo.toml" --package corelog --test process --no-run
+fi
 
 flushes() { awk -v device="$LOOP" '$3 == device { print $19 }' /proc/diskstats; }
 [[ $(flushes) =~ ^[0-9]+$ ]] || skip "this kernel does not count flushes"

@@ -9,6 +9,7 @@
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 source "$ROOT/scripts/lib/web-tools.sh"
-BROKER=$(realpath "${BROKER:-${CARGO_TARGET_DIR:-$ROOT/target}/release/corelog}")
-export BROKER CLUSTER_PORT=${CLUSTER_PORT:-27100}
+source "$ROOT/scripts/lib/binaries.sh"
+use_binary BROKER corelog release
+export CLUSTER_PORT=${CLUSTER_PORT:-27100}
 exec "$PYTHON" "$ROOT/scripts/check/http_api.py" "$@"

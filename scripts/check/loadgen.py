@@ -3,11 +3,11 @@
 import argparse, contextlib, json, os, re, signal, subprocess, sys, tempfile, time
 from pathlib import Path
 
-SCRIPTS = Path(__file__).resolve().parents[1]
-sys.path.append(str(SCRIPTS / "lib"))
+sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
 import wire
 from brokers import Broker, exit_on_sigterm, wait_until
 
+SCRIPTS = Path(__file__).resolve().parents[1]
 BROKER, LOADGEN = os.environ["BROKER"], os.environ["LOADGEN"]
 PORT = int(os.environ.get("PORT", 32100))
 ADDRESS = f"127.0.0.1:{PORT}"

@@ -11,7 +11,7 @@
 # The default is every check except verdicts and p50. Those checks do not depend on the machine's speed.
 #   --kafka          use Apache Kafka instead of Corelog
 #   --keep DIR       keep the results, pages and screenshots in DIR
-#   BROKER, LOADGEN  binaries (builds and uses the release build)
+#   BROKER, LOADGEN  binaries (the release build). With BROKER, nothing is built
 #   KAFKA_LIBS       directory of Kafka's jars (downloaded with Maven)
 #   SLOW_DISK        a directory on a throttled disk, which adds the disk to the staged limits
 #   PORT             first of 100 ports (32100)
@@ -24,8 +24,8 @@ if [[ " $* " == *" --kafka "* || " $* " == *" p50 "* ]]; then
   source "$ROOT/scripts/lib/kafka-libs.sh"
   export KAFKA_LIBS
 fi
-[ -n "${BROKER:-}" ] || (cd "$ROOT" && "$CARGO" build --release --quiet --package corelog)
-[ -n "${LOADGEN:-}" ] || (cd "$ROOT" && "$CARGO" build --release --quiet --package corelog-loadgen --bin loadgen)
-RELEASE=$(cd "$ROOT" && realpath -m "${CARGO_TARGET_DIR:-target}/release")
-BROKER=$(realpath "${BROKER:-$RELEASE/corelog}") LOADGEN=$(realpath "${LOADGEN:-$RELEASE/loadgen}") \
-  python3 -B "$ROOT/scripts/check/loadgen.py" "$@"
+source "$ROOT/scripts/lib/binaries.sh"
+[ -n "${BROKER:-}${LOADGEN:-}" ] || (cd "$ROOT" && "$CARGO" build --release --quiet --package corelog-loadgen --bin loadgen)
+build_broker
+use_binary LOADGEN loadgen release
+python3 -B "$ROOT/scripts/check/loadgen.py" "$@"

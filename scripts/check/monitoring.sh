@@ -8,5 +8,7 @@ set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 source "$ROOT/scripts/lib/python-client.sh"
 source "$ROOT/scripts/lib/prometheus.sh"
-export BROKER=${BROKER:-${CARGO_TARGET_DIR:-$ROOT/target}/release/corelog} CLUSTER_PORT=${CLUSTER_PORT:-24700}
+source "$ROOT/scripts/lib/binaries.sh"
+use_binary BROKER corelog release
+export CLUSTER_PORT=${CLUSTER_PORT:-24700}
 exec "$PYTHON" "$ROOT/scripts/check/monitoring.py"

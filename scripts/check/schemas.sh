@@ -14,6 +14,8 @@ CACHE=${INTEROP_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-interop}
 source "$ROOT/scripts/lib/steps.sh"
 install_missing python3:python3-venv node:nodejs npm:npm go:golang-go
 source "$ROOT/scripts/lib/python-client.sh"
+source "$ROOT/scripts/lib/binaries.sh"
+use_binary BROKER corelog release
 
 # The packages that confluent-kafka's serializers import.
 PYTHON_PACKAGES=(attrs==26.1.0 authlib==1.10.0 cachetools==8.0.5 certifi==2026.10.19.post1 fastavro==1.15.0
@@ -49,5 +51,5 @@ installers=()
 for language in python node go; do "install_$language" & installers+=($!); done
 for installer in "${installers[@]}"; do wait "$installer"; done
 
-export BROKER=${BROKER:-${CARGO_TARGET_DIR:-$ROOT/target}/release/corelog} FRANZ NODE_PATH=$NODE_DIR/node_modules
+export FRANZ NODE_PATH=$NODE_DIR/node_modules
 "$PYTHON" -u "$HERE/run.py" "$@"

@@ -6,4 +6,6 @@ set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 source "$ROOT/scripts/lib/python-client.sh"
 source "$ROOT/scripts/lib/minio.sh"
-exec "$PYTHON" "$ROOT/scripts/check/tiered-s3.py" "${BROKER:-${CARGO_TARGET_DIR:-$ROOT/target}/release/corelog}"
+source "$ROOT/scripts/lib/binaries.sh"
+use_binary BROKER corelog release
+exec "$PYTHON" "$ROOT/scripts/check/tiered-s3.py" "$BROKER"

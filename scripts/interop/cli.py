@@ -11,7 +11,7 @@ from pathlib import Path
 from brokers import Broker
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-BIN, KAFKA_LIBS, PORT = os.environ["BIN"], os.environ["KAFKA_LIBS"], int(os.environ.get("PORT", 25000))
+BROKER, KAFKA_LIBS, PORT = os.environ["BROKER"], os.environ["KAFKA_LIBS"], int(os.environ.get("PORT", 25000))
 SETTINGS = [
     "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer",
     "super.users=User:ANONYMOUS",
@@ -38,7 +38,7 @@ class CliBroker(Broker):
             command += ["sasl.enabled.mechanisms=SCRAM-SHA-512", "listener.name.sasl_plaintext.scram-sha-512."
                         "sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required;"]
         else:
-            command = [BIN, "--data-dir", work / name, "--http=off", "--memory=256MiB", "--journal=32MiB"]
+            command = [BROKER, "--data-dir", work / name, "--http=off", "--memory=256MiB", "--journal=32MiB"]
             command += [f"--cores={min(os.sched_getaffinity(0))}"]
             command += [f"--listen={it}" for it in listeners] + [f"--set={it}" for it in SETTINGS]
         super().__init__(command, work / f"{name}.log")
@@ -54,7 +54,7 @@ class CliBroker(Broker):
             file.write_text("security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-512\n"
                             f'sasl.jaas.config=ScramLoginModule required username="app" password="{password}";')
             flags = ["-b", self.secure, "--command-config", file]
-        return subprocess.run([BIN, *words.split(), *flags], input=input, text=True, capture_output=True, timeout=120)
+        return subprocess.run([BROKER, *words.split(), *flags], input=input, text=True, capture_output=True, timeout=120)
 
     def run(self, words, **options):
         result = self.try_run(words, **options)

@@ -2,15 +2,14 @@
 # Runs the same checks of `corelog topic`, `group`, `acl`, `user` and `quota` against Corelog and Apache Kafka, and
 # compares the lag with that of kafka-consumer-groups.
 #   scripts/interop/cli.sh [CHECK...]   the checks in cli.py (all)
-#   BIN         corelog binary (the release build, built if missing)
+#   BROKER      corelog binary (the release build, built if missing)
 #   KAFKA_LIBS  directory of Kafka 4.4 jars (downloaded once with Maven)
 #   PORT        first of five ports on loopback (25000)
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 KAFKA_VERSION=4.4.0 source "$ROOT/scripts/lib/kafka-libs.sh"
 source "$ROOT/scripts/lib/python-client.sh"
-if [ -z "${BIN:-}" ]; then
-  BIN=${CARGO_TARGET_DIR:-$ROOT/target}/release/corelog
-  [ -x "$BIN" ] || (cd "$ROOT" && cargo build --release -p corelog)
-fi
-BIN=$BIN KAFKA_LIBS=$KAFKA_LIBS exec "$PYTHON" "$ROOT/scripts/interop/cli.py" "$@"
+source "$ROOT/scripts/lib/binaries.sh"
+[ -x "$TARGET/release/corelog" ] || build_broker
+use_binary BROKER corelog release
+KAFKA_LIBS=$KAFKA_LIBS exec "$PYTHON" "$ROOT/scripts/interop/cli.py" "$@"

@@ -3,7 +3,7 @@
 # Both brokers receive the same input: all codecs, keys, tombstones, headers, and committed and aborted transactions.
 # The topics use compaction, retention by size or time, or both. After cleanup and a restart, Kafka's consumer must read
 # the same records at the same offsets from both. DumpLogSegments must accept Corelog's segments.
-#   BIN         broker binary (the release build, built if missing)
+#   BROKER      broker binary (the release build, built if missing)
 #   KAFKA_LIBS  directory of Kafka 4.4 jars (downloaded once with Maven)
 #   KEEP        if set, keep the work directory
 set -euo pipefail
@@ -11,10 +11,9 @@ ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 die() { echo "log-cleanup: $*" >&2; exit 1; }
 command -v javac >/dev/null || die "a JDK is needed (Debian: default-jdk-headless)"
 KAFKA_VERSION=4.4.0 source "$ROOT/scripts/lib/kafka-libs.sh"
-if [ -z "${BIN:-}" ]; then
-  BIN=${CARGO_TARGET_DIR:-$ROOT/target}/release/corelog
-  [ -x "$BIN" ] || (cd "$ROOT" && cargo build --release -p corelog)
-fi
+source "$ROOT/scripts/lib/binaries.sh"
+[ -x "$TARGET/release/corelog" ] || build_broker
+use_binary BROKER corelog release
 
 WORK=$(mktemp -d "${TMPDIR:-/tmp}/corelog-log-cleanup.XXXXXX")
 OURS=127.0.0.1:$((20000 + $$ % 20000)) KAFKA=127.0.0.1:$((20001 + $$ % 20000)) CONTROLLER=127.0.0.1:$((20002 + $$ % 20000))
@@ -26,7 +25,7 @@ javac -d "$WORK" -cp "$KAFKA_LIBS/*" "$ROOT/scripts/interop/log-cleanup/LogClean
 # Both brokers check retention and compaction twice per second.
 SETTINGS=(log.retention.check.interval.ms=500 log.cleaner.backoff.ms=500)
 start_ours() {
-  "$BIN" --listen "$OURS" --http off --data-dir "$WORK/ours" --memory 256MiB "${SETTINGS[@]/#/--set=}" >>"$WORK/ours.log" 2>&1 &
+  "$BROKER" --listen "$OURS" --http off --data-dir "$WORK/ours" --memory 256MiB "${SETTINGS[@]/#/--set=}" >>"$WORK/ours.log" 2>&1 &
   OURS_PID=$!; listens "$OURS" "$OURS_PID"
 }
 start_kafka() {

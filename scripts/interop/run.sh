@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Tests a broker with unmodified Kafka clients and tools. pom.xml gives the version of the Java clients and tools.
 #   scripts/interop/run.sh [--kafka | HOST:PORT]
-# Without an argument, starts this repository's broker (the release build, else the debug build) on a free port with a
-# temporary data directory. It then also kills the broker, restarts it and reads everything again.
+# Without an argument, starts BROKER on a free port with a temporary data directory. It then also
+# kills the broker, restarts it and reads everything again.
 # With --kafka, does the same with Apache Kafka of the clients' version, to show that the checks expect Kafka's
 # behaviour. The checks of the secure cluster are skipped, because they use Corelog's flags and subcommands.
 # Installs missing dependencies: kcat, a JDK, Node.js and Go with apt, and the clients from their package registries.
@@ -13,7 +13,8 @@
 #   INTEROP_DATA_DIR  data directory of the broker at HOST:PORT, for the dump-log check
 #   INTEROP_RESTART_CORES  cores after the restart: same, other or a list (same or other, at random)
 #   INTEROP_CACHE     cache directory for clients and jars ($XDG_CACHE_HOME/corelog-interop)
-#   BROKER_CMD        broker command template, with {data}, {port} and {cores}
+#   BROKER            broker binary (the release build, else the debug build)
+#   BROKER_CMD        broker command template, with {data}, {port} and {cores} (runs BROKER)
 set -uo pipefail
 export LC_ALL=C.UTF-8
 HERE=$(cd "$(dirname "$0")" && pwd); ROOT=$(cd "$HERE/../.." && pwd)
@@ -21,6 +22,7 @@ CACHE=${INTEROP_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-interop}
 WORK=$(mktemp -d "${TMPDIR:-/tmp}/corelog-interop.XXXXXX"); RUN=$(basename "$WORK" | cut -d. -f2)
 . "$HERE/lib.sh"; . "$HERE/real_input.sh"; . "$HERE/kcat.sh"; . "$HERE/tools.sh"; . "$HERE/clients.sh"; . "$HERE/share.sh"; . "$HERE/secure.sh"; . "$HERE/oauth.sh"
 . "$HERE/protocol.sh"
+source "$ROOT/scripts/lib/binaries.sh"
 finish() { local rc=$?; tools_stop; broker_kill; secure_stop; if [ $rc = 0 ]; then rm -rf "$WORK"; else echo "left for inspection: $WORK" >&2; fi; }
 trap finish EXIT
 die() { echo "FAIL  $*"; tail -n 15 "$WORK/log" 2>/dev/null; FAILED=$((FAILED + 1)); tally; exit 1; }
@@ -39,9 +41,8 @@ if [ $# -gt 0 ]; then
   OWN_BROKER= BOOTSTRAP=$1 DATA_DIR=${INTEROP_DATA_DIR:-}
 else
   OWN_BROKER=1 BOOTSTRAP=127.0.0.1:$("$ROOT/scripts/lib/free-port.py") DATA_DIR=$WORK/data
-  TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
-  for BIN in "$TARGET/release/corelog" "$TARGET/debug/corelog"; do [ ! -x "$BIN" ] || break; done
-  BROKER_CMD=${BROKER_CMD:-"$BIN serve --data-dir {data} --listen 127.0.0.1:{port} --advertise 127.0.0.1:{port} --cores {cores}"}
+  [ -n "$IS_KAFKA" ] || use_binary BROKER corelog release debug
+  BROKER_CMD=${BROKER_CMD:-"$BROKER serve --data-dir {data} --listen 127.0.0.1:{port} --advertise 127.0.0.1:{port} --cores {cores}"}
   if [ "$(nproc)" -gt 1 ]; then CORES=0,1 OTHER=0; else CORES=0 OTHER=0; fi
   broker_start $CORES || die "the broker failed to start: $BROKER_CMD"
 fi

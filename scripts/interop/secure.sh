@@ -3,10 +3,10 @@
 
 secure_start() {
   local port n; port=$("$ROOT/scripts/lib/free-port.py"); SECURE=$WORK/secure
-  "$BIN" cert "$SECURE" --node 127.0.9.1 --node 127.0.9.2 --node 127.0.9.3 --client admin >>"$WORK/log" || return 1
+  "$BROKER" cert "$SECURE" --node 127.0.9.1 --node 127.0.9.2 --node 127.0.9.3 --client admin >>"$WORK/log" || return 1
   echo "interop=$INTEROP_PASSWORD" >"$SECURE/users"
   for n in 1 2 3; do
-    "$BIN" --node-id $n --controllers "1@127.0.9.1:$port,2@127.0.9.2:$port,3@127.0.9.3:$port" \
+    "$BROKER" --node-id $n --controllers "1@127.0.9.1:$port,2@127.0.9.2:$port,3@127.0.9.3:$port" \
       --listen "SSL://127.0.9.$n:$((port + 1))" --tls-cert "$SECURE/node-127.0.9.$n.pem" --tls-ca "$SECURE/ca.pem" \
       --listen "SASL_SSL://127.0.9.$n:$((port + 2))" --scram-users "$SECURE/users" --set sasl.enabled.mechanisms=SCRAM-SHA-512 \
       --data-dir "$SECURE/$n" --memory 256MiB --journal 32MiB --http off --set default.replication.factor=3 \
@@ -21,7 +21,7 @@ secure_stop() { [ -z "${SECURE_PIDS[*]:-}" ] || kill -9 "${SECURE_PIDS[@]}" 2>/d
 secure_tools() {
   local as_admin=(--bootstrap-server "$BY_CERTIFICATE" --command-config "$SECURE/client-admin.properties")
   kafka $T.TopicCommand "${as_admin[@]}" --create --topic secure
-  eventually 60 "$BIN" cluster status "${as_admin[@]}" >"$WORK/out"
+  eventually 60 "$BROKER" cluster status "${as_admin[@]}" >"$WORK/out"
   want "${BY_CERTIFICATE/127.0.9.1/127.0.9.3}" "$WORK/out"
   local kcat=(kcat -b "$BY_CERTIFICATE" -t secure -X security.protocol=ssl -X "ssl.ca.location=$SECURE/ca.pem")
   kcat+=(-X "ssl.certificate.location=$SECURE/client-admin.pem" -X "ssl.key.location=$SECURE/client-admin.pem")
@@ -36,7 +36,7 @@ secure_scan() {
   deny '(SSLv.|TLSv1.[01]) +enabled|Compression enabled|Insecure session reneg|[0-9] vulnerable' "$WORK/out"
   same "$(grep -E '^(Preferred|Accepted)' "$WORK/out" | grep -vE ' (TLS_|ECDHE-)\S*(GCM|CHACHA20)')" ""
 }
-secure_attacks() { BROKER=$BIN FLOOD=0 "$ROOT/scripts/security/run.sh" | grep -v '^pass'; }
+secure_attacks() { FLOOD=0 "$ROOT/scripts/security/run.sh" | grep -v '^pass'; }
 
 secure_checks() {
   local -x INTEROP_PASSWORD=Secret-$RUN

@@ -1,7 +1,7 @@
 # Sourced by scripts that run a broker on a loop device, to fill it, make it read-only or count its flushes. Cleans up
 # on exit. Exits with status 77 if root or loop devices are unavailable.
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
-TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
+source "$ROOT/scripts/lib/binaries.sh"
 BROKER_PID= DISKS=() LOOPS=()
 
 skip() { echo "skipped: $*"; exit 77; }
@@ -28,14 +28,6 @@ loop_disk() {
   LOOPS+=("$LOOP")
   mkdir "$DISK"; mount "$device" "$DISK" || skip "mounting is not permitted"
   DISKS+=("$DISK")
-}
-
-# Sets BROKER, unless it is already set, to the release build or else the debug build.
-own_broker() {
-  local found
-  for found in "$TARGET/release/corelog" "$TARGET/debug/corelog"; do [ ! -x "$found" ] || break; done
-  BROKER=${BROKER:-$found}
-  [ -x "$BROKER" ] || { echo "$BROKER not found; build it with: cargo build --release"; exit 1; }
 }
 
 # start_broker BINARY FLAG...: starts a broker on $DISK/data and a free $PORT, and waits until it listens. Logs to

@@ -25,7 +25,7 @@ from brokers import Broker, free_port
 
 OUT, ROUNDS = Path(sys.argv[1]).resolve(), int(os.environ.get("ROUNDS", 3))
 PARTS, AGE_SECONDS = sys.argv[2:] or ["wire", "handshakes", "acls", "flood"], int(os.environ.get("AGE_SECONDS", 30))
-LOADGEN = str(Path(os.environ["BROKER"]).with_name("loadgen"))
+LOADGEN = os.environ["LOADGEN"]
 # Number of 1 KiB records. They fit in the tail cache.
 RECORDS = 300_000
 # Repeat the read, because one takes about 0.1 s and CPU time has a resolution of 0.01 s.

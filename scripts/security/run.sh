@@ -3,16 +3,23 @@
 #   scripts/security/run.sh [REGEX]   run all attacks, or those whose names match
 #   scripts/security/run.sh --bench DIR [wire handshakes acls flood]
 #                                     benchmark TLS, handshakes, ACLs and a connection flood; write results to DIR
-#   BROKER       broker binary (the release build, else the debug build); loadgen must be in the same directory
+#   BROKER       broker binary (the release build, else the debug build; for --bench, the release-lto build)
+#   LOADGEN      loadgen binary, for --bench (in the broker's directory)
 #   ROUNDS       rounds of the `wire` and `flood` benchmarks (3)
 #   AGE_SECONDS  duration of the mixed load that precedes those benchmarks (30)
 #   FLOOD        connections per flood (10000); 0 omits the floods
 set -euo pipefail
-HERE=$(cd "$(dirname "$0")" && pwd); ROOT=$(cd "$HERE/../.." && pwd); TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
-[ -n "${BROKER:-}" ] || for BROKER in "$TARGET/release/corelog" "$TARGET/debug/corelog"; do [ ! -x "$BROKER" ] || break; done
+HERE=$(cd "$(dirname "$0")" && pwd); ROOT=$(cd "$HERE/../.." && pwd)
+source "$ROOT/scripts/lib/binaries.sh"
+if [ "${1:-}" = --bench ]; then
+  use_binary BROKER corelog release-lto
+  LOADGEN=${LOADGEN:-$(dirname "$BROKER")/loadgen}
+  use_binary LOADGEN loadgen release-lto
+else
+  use_binary BROKER corelog release debug
+fi
 . "$ROOT/scripts/lib/python-client.sh"
 "$PYTHON" -c 'import cryptography' 2>/dev/null || "$VENV/bin/pip" install --quiet --disable-pip-version-check cryptography
-export BROKER
 ulimit -n "$(ulimit -Hn)"
 [ "${1:-}" = --bench ] || exec "$PYTHON" "$HERE/attacks.py" "$@"
 . "$ROOT/scripts/lib/kafka-libs.sh"

@@ -13,6 +13,7 @@ import time
 from pathlib import Path
 
 import bench
+import binaries
 
 from . import install, report
 from .logs import Logs
@@ -62,9 +63,7 @@ def filesystem(path):
 
 
 def check_machine(options):
-    for binary in (bench.NEW, bench.BIN / "loadgen"):
-        if not os.access(binary, os.X_OK):
-            sys.exit(f"{binary} was not found; run `cargo build --release -p corelog -p corelog-loadgen`")
+    binaries.require(binaries.BROKER, binaries.LOADGEN)
     if not options.data.is_dir() or filesystem(options.data) == "tmpfs":
         sys.exit(f"{options.data} is not a directory on a disk; choose another with --data")
     free, needed = shutil.disk_usage(options.data).free / 1e9, 2 * options.max_gb + EXTRA_GB
@@ -79,7 +78,7 @@ def check_machine(options):
 def environment(options):
     model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
     commit = run_client("git", "-C", bench.ROOT, "describe", "--always", "--dirty", check=False).strip()
-    digest = hashlib.sha256(Path(bench.NEW).read_bytes()).hexdigest()[:12]
+    digest = hashlib.sha256(Path(binaries.BROKER).read_bytes()).hexdigest()[:12]
     flags = " ".join(f"--{key.replace('_', '-')} {getattr(options, key):g}"
                      for key in ("rounds", "seconds", "warmup", "settle", "max_gb"))
     return {

@@ -7,6 +7,7 @@ import os
 import time
 
 import bench
+import binaries
 from brokers import free_port
 
 from . import install
@@ -24,8 +25,8 @@ class Deployment:
         self.product, self.options, self.tls_port = product, options, free_port()
         self.certificates = bench.DATA / "certificates"
         if not self.certificates.exists():
-            run_client(bench.NEW, "cert", self.certificates, "--node", "127.0.0.1")
-        nodes = [bench.Corelog(product, bench.NEW, memory=options.memory) if product == "corelog" else bench.Kafka(product)
+            run_client(binaries.BROKER, "cert", self.certificates, "--node", "127.0.0.1")
+        nodes = [bench.Corelog(product, binaries.BROKER, memory=options.memory) if product == "corelog" else bench.Kafka(product)
                  for _ in range(node_count)]
         if node_count == 1:
             self.add_tls_listener(nodes[0])
@@ -57,7 +58,7 @@ class Deployment:
         path.unlink(missing_ok=True)
         port, trust = (self.tls_port, ["--tls-ca", self.certificates / "ca.pem"]) if tls else (self.cluster.port, [])
         meter = Meter(self.pids())
-        output = run_client(bench.BIN / "loadgen", command, "--bootstrap", f"127.0.0.1:{port}", *trust, "--topic", topic,
+        output = run_client(binaries.LOADGEN, command, "--bootstrap", f"127.0.0.1:{port}", *trust, "--topic", topic,
                             "--quiet", "--json", path, *flags.split(), check=False)
         report = json.loads(path.read_text() or "{}") if path.exists() else {}
         if command == "produce":
@@ -134,7 +135,7 @@ class Log:
     def __init__(self, name, deployment, config, flushes, durability):
         self.name, self.deployment, self.config = name, deployment, config
         is_kafka = deployment.product == "kafka"
-        version = install.VERSIONS["kafka"] if is_kafka else run_client(bench.NEW, "--version").split()[1]
+        version = install.VERSIONS["kafka"] if is_kafka else run_client(binaries.BROKER, "--version").split()[1]
         self.about = {"product": deployment.product, "version": version, "flushes": flushes, "durability": durability}
         self.java_length = RunLength(deployment.max_run_bytes / 1024)
 

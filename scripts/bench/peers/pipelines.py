@@ -5,6 +5,7 @@ import os
 import subprocess
 
 import bench
+import binaries
 
 from . import install
 from .processes import RunFailed
@@ -66,4 +67,4 @@ def pipelines(runner, _logs):
         process.terminate()
         process.wait()
         if results.exists():
-            add_runs(runner.section, results, subprocess.check_output([bench.NEW, "--version"], text=True).split()[1])
+            add_runs(runner.section, results, subprocess.check_output([binaries.BROKER, "--version"], text=True).split()[1])

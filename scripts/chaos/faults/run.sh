@@ -25,13 +25,7 @@
 # clients, and run.py is the runner.
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../../.." && pwd)
-TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
-if [ -z "${BROKER:-}" ]; then
-  for BROKER in "$TARGET/release/corelog" "$TARGET/debug/corelog"; do [ ! -x "$BROKER" ] || break; done
-fi
-BROKER=$(realpath -m "$BROKER")
-if [ ! -x "$BROKER" ] && [ "${1:-}" != --list ]; then
-  echo "$BROKER not found; build it with: cargo build --release"; exit 1
-fi
-export BROKER PYTHONDONTWRITEBYTECODE=1
+source "$ROOT/scripts/lib/binaries.sh"
+[ "${1:-}" = --list ] || use_binary BROKER corelog release debug
+export PYTHONDONTWRITEBYTECODE=1
 exec python3 "$ROOT/scripts/chaos/faults/run.py" "$@"

@@ -1,10 +1,25 @@
 """Implements bench.sh: starts the brokers, runs loadgen against each in alternation, and saves the reports."""
 
-import collections, contextlib, csv, json, math, os, platform, re, shutil, signal, statistics, subprocess, sys, time
+import collections
+import contextlib
+import csv
+import json
+import math
+import os
+import platform
+import re
+import shutil
+import signal
+import statistics
+import subprocess
+import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import binaries, counters, wire
+import binaries
+import counters
+import wire
 from brokers import Broker, Cluster, controller_list, free_port, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -333,7 +348,7 @@ class Results:
             node_wakeups_per_s=per("wakeups", counts["seconds"] * nodes))
 
     def add_row(self, *run, **values):
-        self.rows.append({**dict.fromkeys(COLUMNS), **dict(zip(COLUMNS, run)), **values})
+        self.rows.append({**dict.fromkeys(COLUMNS), **dict(zip(COLUMNS, run, strict=False)), **values})
         print("  ".join(cell(value) or "-" for value in self.rows[-1].values()), flush=True)
 
     def save(self):
@@ -383,7 +398,7 @@ def measured(results, workload, broker, number, what, start, retry=True):
     while not tries or (retry and len(tries) < TRIES and tries[-1][1] > DISTURBED):
         tries.append(attempt(start))
     reports, others = min(tries, key=lambda tried: tried[1])
-    for name, report in zip(what, reports):
+    for name, report in zip(what, reports, strict=False):
         results.add(workload, broker.name, number, name, report, round(others, 2))
     return [report for reports, _ in tries for report in reports]
 
@@ -480,7 +495,8 @@ def begin(wanted, known):
 
 
 def main():
-    import data_path, long_lived
+    import data_path
+    import long_lived
     others = ["latency", "tail", "profile", "engine", "disk"]
     wanted = sys.argv[1:] or [*PRODUCE, *others]
     results = begin(wanted, [*data_path.WORKLOADS, *others, "restart", "idle", "maintenance", "compaction"])

@@ -1,9 +1,15 @@
 """Implements the modes of bench.sh without Kafka: two builds (BASE), aged against fresh (AGED), or one build (SOLO)."""
 
-import os, shutil, signal, statistics, sys, time
+import os
+import shutil
+import signal
+import statistics
+import sys
+import time
 from math import comb
 
-import bench, data_path
+import bench
+import data_path
 from bench import DATA, OUT, PRODUCE, ROUNDS, Corelog
 
 # Pass limits: the maximum median ratio of CPU per GB, and an aged broker's minimum relative work per CPU second.

@@ -93,7 +93,7 @@ def populate(broker, topics, groups):
         def commit_pending():
             responses = pipelined(client, "OffsetCommit", 2, [commit(group) for group in pending])
             failed = [any(part["ErrorCode"] for part in response["Topics"][0]["Partitions"]) for response in responses]
-            pending[:] = [group for group, has_failed in zip(pending, failed) if has_failed]
+            pending[:] = [group for group, has_failed in zip(pending, failed, strict=True) if has_failed]
             return not pending
 
         pending = list(groups)
@@ -178,7 +178,7 @@ def record_consoles(broker, options):
                 paths[request.url.removeprefix(broker.api.origin)].append(request.timing["startTime"] / 1000)
         held = [path for path in paths if "/stream" in path]
         # A busy browser only lengthens the intervals, so the shortest one counts.
-        gaps = {path: [b - a for a, b in zip(at, at[1:]) if b - a > 1] for path, at in paths.items() if path not in held}
+        gaps = {path: [b - a for a, b in zip(at, at[1:], strict=False) if b - a > 1] for path, at in paths.items() if path not in held}
         polled = [(path, min(seconds)) for path, seconds in gaps.items() if seconds]
         assert held or polled, f"{route} repeats no request"
         print(f"{route}:", ", ".join([f"{path} every {interval:.1f} s" for path, interval in polled] + held).replace("/api/v1", ""))

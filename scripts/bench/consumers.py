@@ -1,4 +1,4 @@
-#!/usr/bin/env python3
+#!/usr/bin/env -S python3 -B
 """Measures what consumers cost each other and the producers. Prints one line for each case, binary and round.
 
 Usage: scripts/bench/consumers.py [BINARY[,BINARY...]] [CASE...]
@@ -17,9 +17,20 @@ Usage: scripts/bench/consumers.py [BINARY[,BINARY...]] [CASE...]
   PRODUCE_MB_S   rate of the producer in `backlog`; use half of its maximum (120)
 """
 
-import contextlib, itertools, json, os, pathlib, re, statistics, subprocess, sys, tempfile, threading, time, urllib.request
+import contextlib
+import itertools
+import json
+import os
+import pathlib
+import re
+import statistics
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+import urllib.request
 
-sys.dont_write_bytecode = True
 sys.path.insert(0, str(pathlib.Path(__file__).resolve().parents[1] / "lib"))
 import binaries
 import wire
@@ -201,7 +212,7 @@ def with_clients(binary, folder, start_clients):
             time.sleep(15)
             before = sample()
             time.sleep(10)
-            cores, records = [(now - then) / 10 for now, then in zip(sample(), before)]
+            cores, records = [(now - then) / 10 for now, then in zip(sample(), before, strict=True)]
             assert records > 1.8 * CLIENT_RATE, f"the clients wrote and read only {records} records/s"
             return {"cores": cores}
         finally:

@@ -1,6 +1,15 @@
 """Reads the kernel's counters: CPU time, disk writes, flushes, page faults, switches and system calls."""
 
-import collections, contextlib, ctypes, fcntl, functools, os, platform, struct, subprocess, time
+import collections
+import contextlib
+import ctypes
+import fcntl
+import functools
+import os
+import platform
+import struct
+import subprocess
+import time
 from pathlib import Path
 
 PERF_EVENT_OPEN = {"x86_64": 298, "aarch64": 241}

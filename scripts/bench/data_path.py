@@ -1,9 +1,15 @@
 """The bench.sh workloads for the data path, and their budgets. All modes of bench.sh share this code."""
 
-import json, os, statistics, subprocess, sys, time
+import json
+import os
+import statistics
+import subprocess
+import sys
+import time
 
-import bench, interference
+import bench
 import binaries
+import interference
 from bench import DATA, PRODUCE, ROUNDS, SECONDS, WARMUP
 
 WORKLOADS = [*PRODUCE, "large-rf3", "small-rf3", "low-rf3", "idle-cluster", "shards", *interference.MAX_P99_RATIO]
@@ -180,7 +186,7 @@ def run(results, workload, contestants):
     """Runs a workload on fresh brokers. Each call of `contestants` returns one new broker per contestant."""
     brokers = contestants()
     if workload.endswith(("-rf3", "-cluster")) or workload == "catch-up":
-        brokers = [bench.Replicated(nodes) for nodes in zip(brokers, contestants(), contestants())]
+        brokers = [bench.Replicated(nodes) for nodes in zip(brokers, contestants(), contestants(), strict=True)]
     if workload == "shards":
         shards(results)
     elif workload in interference.MAX_P99_RATIO:

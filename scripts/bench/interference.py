@@ -1,9 +1,13 @@
 """The bench.sh workloads that compare produce latency during other work with the latency of a quiet broker."""
 
-import contextlib, subprocess, sys, time
+import contextlib
+import subprocess
+import sys
+import time
 from concurrent.futures import ThreadPoolExecutor
 
-import bench, wire
+import bench
+import wire
 from bench import PRODUCE, ROUNDS, SECONDS, WARMUP
 from brokers import wait_until
 

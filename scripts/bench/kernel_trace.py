@@ -1,6 +1,8 @@
 """Measures disk and scheduler waits from kernel trace events. Needs perf, tracefs and root."""
 
-import collections, re, subprocess
+import collections
+import re
+import subprocess
 
 EVENTS = ["block:block_rq_issue", "block:block_rq_complete", "sched:sched_switch", "sched:sched_waking"]
 # The kernel's RWBS codes for block requests. Synchronous writes go to the journal or to a segment.

@@ -1,9 +1,19 @@
 """The bench.sh workloads for long-lived logs: restart, idle partitions, retention and compaction."""
 
-import collections, contextlib, os, random, statistics, time
+import collections
+import contextlib
+import os
+import random
+import statistics
+import time
 from pathlib import Path
 
-import bench, compare_builds, counters, data_path, kernel_trace, wire
+import bench
+import compare_builds
+import counters
+import data_path
+import kernel_trace
+import wire
 from bench import OUT, PRODUCE, ROUNDS, SECONDS, WARMUP, save_table
 
 GB = float(os.environ.get("GB", 10))
@@ -52,7 +62,7 @@ class Meter:
 
     def since(self):
         """Returns CPU seconds, GB read from disk and GB written to disk."""
-        return [round(now - then, 2) for now, then in zip(self.read(), self.then)]
+        return [round(now - then, 2) for now, then in zip(self.read(), self.then, strict=True)]
 
     def resident(self, maximum=False):
         """Returns the current or peak resident memory in MiB."""

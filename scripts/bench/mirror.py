@@ -5,12 +5,18 @@ of MirrorMaker's JVM and the first round of a mirror therefore do not count. The
 compilation does count. All MB are record values.
 """
 
-import contextlib, json, os, statistics, subprocess, sys, time
+import contextlib
+import json
+import os
+import statistics
+import subprocess
+import sys
+import time
 
 import bench
 import binaries
-from bench import DATA, ROUNDS
 import wire
+from bench import DATA, ROUNDS
 from brokers import Broker, exit_on_sigterm, wait_until
 
 COPY_MIB = int(os.environ.get("COPY_MIB", 1024))
@@ -114,7 +120,7 @@ def measure(source, target, begin, processes):
             return count == total
 
         wait_until("the end of the copy", is_complete, TIMEOUT_S, interval_s=0.02)
-    return [total * RECORD_BYTES, *(end - start for start, end in zip(first, sample()))]
+    return [total * RECORD_BYTES, *(end - start for start, end in zip(first, sample(), strict=True))]
 
 
 def copy_with_mirror(source, *flags):

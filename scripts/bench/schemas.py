@@ -72,7 +72,7 @@ def lookup():
     with bench.running([node]):
         registry = Registry(node)
         keys = [divmod(number, VERSIONS_PER_SUBJECT) for number in range(SCHEMAS)]
-        ids, registrations = zip(*(registry.register(f"events-{key[0]}-value", generate(*key)) for key in keys))
+        ids, registrations = zip(*(registry.register(f"events-{key[0]}-value", generate(*key)) for key in keys), strict=True)
         assert len(set(ids)) == SCHEMAS, "different schemas have the same id"
         node.kill()
         node.launch()
@@ -141,7 +141,7 @@ def main():
     bench.prepare(f"{WARMUP} s warm-up and {SECONDS} s measured, on warm brokers")
     rows = [row for name in names for row in parts[name]()]
     verdicts = [target and ("met" if value <= target else "MISSED") for _, value, target in rows]
-    table = [[*row, verdict] for row, verdict in zip(rows, verdicts)]
+    table = [[*row, verdict] for row, verdict in zip(rows, verdicts, strict=True)]
     bench.save_table("schemas", [["measurement", "value", "target", "verdict"], *table])
     return "MISSED" not in verdicts
 

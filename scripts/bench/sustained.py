@@ -1,10 +1,27 @@
 """Implements `bench.sh sustained`: loadgen's workloads with their consumers, saturated and at fixed rates."""
 
-import collections, contextlib, csv, mmap, os, re, shutil, signal, statistics, subprocess, sys, time, urllib.request
+import collections
+import contextlib
+import csv
+import mmap
+import os
+import re
+import shutil
+import signal
+import statistics
+import subprocess
+import sys
+import time
+import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 
-import bench, compare_builds, counters, data_path, targets, wire
+import bench
 import binaries
+import compare_builds
+import counters
+import data_path
+import targets
+import wire
 from bench import DATA, OUT, ROUNDS
 from brokers import Failure, exit_on_sigterm, size_mib, wait_until
 
@@ -84,7 +101,7 @@ class Results(bench.Results):
             and row["started"] != STARTED
         self.rows = [row for row in self.rows if not is_replaced(row)]
         self.rows.append({**dict.fromkeys(MEASURES), **values,
-                          **dict(zip(LABELS, [case.name, contestant, number, "produce", STARTED]))})
+                          **dict(zip(LABELS, [case.name, contestant, number, "produce", STARTED], strict=False))})
         shown = [f"{name}={bench.cell(values[name])}" for name in MEASURES if values.get(name) is not None]
         print(f"{case.name} {contestant} {number}:", *([] if values["ok"] else ["FAILED"]), *shown, flush=True)
         self.save()

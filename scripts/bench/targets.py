@@ -1,6 +1,7 @@
 """The targets of `bench.sh sustained`, and their verdicts. A ratio is the median of the ratios of the rounds."""
 
-import collections, statistics
+import collections
+import statistics
 
 import bench
 
@@ -28,14 +29,14 @@ MIN_ROUNDS = 3
 KILLED = ["release-gate+kill", "many-partitions+kill"]
 # The contestants that the targets need, by case.
 NEEDS = {
-    **dict.fromkeys(MIN_RATE_RATIO, ["new", "kafka"]),
+    **{case: ["new", "kafka"] for case in MIN_RATE_RATIO},
     "many-partitions": ["new", "kafka", "base"],
-    **dict.fromkeys(MAX_CPU_RATIO, ["new", "kafka"]),
-    **dict.fromkeys(MAX_P99_RATIO, ["new", "aged", "kafka"]),
-    **dict.fromkeys(IDLE_PARTITIONS, ["new"]),
+    **{case: ["new", "kafka"] for case in MAX_CPU_RATIO},
+    **{case: ["new", "aged", "kafka"] for case in MAX_P99_RATIO},
+    **{case: ["new"] for case in IDLE_PARTITIONS},
     "throughput+lz4": ["new", "base"],
     **{f"{case}+rf3": ["new"] for case in MAX_WRITTEN_PER_BYTE},
-    **dict.fromkeys([*KILLED, "quick-start"], ["new"]),
+    **{case: ["new"] for case in [*KILLED, "quick-start"]},
 }
 
 Check = collections.namedtuple("Check", "case metric value target verdict note")

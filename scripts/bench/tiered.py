@@ -1,9 +1,18 @@
 """Implements tiered.sh."""
 
-import contextlib, json, os, shutil, signal, statistics, subprocess, sys, time
+import contextlib
+import json
+import os
+import shutil
+import signal
+import statistics
+import subprocess
+import sys
+import time
 
-import bench, counters
+import bench
 import binaries
+import counters
 from bench import DATA, OUT, PRODUCE, ROUNDS, SECONDS
 from brokers import Broker, free_port, wait_until
 from interference import request
@@ -80,7 +89,7 @@ def read(results, broker, minio):
         consumed.append(report["mb_per_s"])
         server_cpu.append(((cpu_seconds(minio) - between) / GB, (between - began) / GB))
     compare("read, MB/s", consumed, downloaded, ">= 0.7")
-    compare("read, MinIO's CPU-s per GB", *zip(*server_cpu), "")
+    compare("read, MinIO's CPU-s per GB", *zip(*server_cpu, strict=True), "")
     compare("peak resident memory, MiB", [counters.fields(f"/proc/{broker.process.pid}/status")["VmHWM"] / 1024], [256], "<= 1")
     if os.environ.get("PROFILE"):
         started, data = bench.loadgen(broker, "consume", TOPIC, "--until-end", "profiled"), DATA / "perf.data"
@@ -134,12 +143,12 @@ def join():
         write(cluster, "local", JOIN_GB, f"--create 1 {SEGMENTS}")
         write(cluster, TOPIC, JOIN_GB, f"--create 1 {TIERED}{local_bytes:.0f}")
         wait_for_eviction(cluster, local_bytes + (32 << 20))
-        compare("new replica in sync, s", *zip(*[(join_seconds(TOPIC), join_seconds("local")) for _ in range(ROUNDS)]), "<= 0.2")
+        compare("new replica in sync, s", *zip(*[(join_seconds(TOPIC), join_seconds("local")) for _ in range(ROUNDS)], strict=True), "<= 0.2")
 
 
 def compare(name, values, baselines, target):
     """Adds the medians, and the median of the ratios within each round."""
-    ratio = statistics.median(value / baseline for value, baseline in zip(values, baselines))
+    ratio = statistics.median(value / baseline for value, baseline in zip(values, baselines, strict=True))
     SUMMARY.append([name, float(statistics.median(values)), float(statistics.median(baselines)), ratio, target])
 
 

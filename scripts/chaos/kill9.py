@@ -33,7 +33,7 @@ TOPIC = "kill9"
 
 def value_of(record, size):
     """Builds a record value from its identity, size and checksum, plus content derived from them."""
-    head = "%d %d %d %d " % (*record, size)
+    head = "{:d} {:d} {:d} {:d} ".format(*record, size)
     seed = zlib.crc32(head.encode())
     filler = random.Random(seed).randbytes(min(size, 512)) * (size // 512 + 1)
     body = head.encode() + filler[:size]

@@ -15,8 +15,20 @@ from pathlib import Path
 
 from confluent_kafka import Consumer, Producer
 from playwright.sync_api import expect
-
-from web_lab import AUTHORIZER, BROKER, PORT, ROOT, TIMEOUT_S, Api, WebBroker, check_no_panic, chromium, new_context, quote, wait_until
+from web_lab import (
+    AUTHORIZER,
+    BROKER,
+    PORT,
+    ROOT,
+    TIMEOUT_S,
+    Api,
+    WebBroker,
+    check_no_panic,
+    chromium,
+    new_context,
+    quote,
+    wait_until,
+)
 
 CLIENT = {"bootstrap.servers": f"127.0.0.1:{PORT}", "log_level": 2}
 PASSWORDS = {"admin": "Admin-Secret-1", "ada": "Ada-Secret-2"}
@@ -352,7 +364,7 @@ def hostile_text(ui):
     expect(ui.column("Records", "Value")).to_have_text(["hex ff 00", *reversed(shown)])
     expect(ui.column("Records", "Key")).to_have_text(["null", *reversed(shown)])
     ui.screenshot("hostile-records")
-    for offset, (value, text) in enumerate(zip(values, shown)):
+    for offset, (value, text) in enumerate(zip(values, shown, strict=False)):
         ui.start(f"Show the record at offset {offset} of partition 0")
         for part in "Key", "Value":
             expect(ui.dialog.get_by_role("region", name=part)).to_contain_text(text)

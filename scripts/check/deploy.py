@@ -32,7 +32,7 @@ from pathlib import Path
 import yaml
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
-from brokers import TIMEOUT_S, Broker, eventually, is_listening, wait_until  # noqa: E402
+from brokers import TIMEOUT_S, Broker, eventually, is_listening, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 DEPLOY = ROOT / "server/deploy"

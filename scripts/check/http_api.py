@@ -13,7 +13,6 @@ from pathlib import Path
 import schemathesis
 import schemathesis.cli
 import urllib3
-
 from web_lab import AUTHORIZER, PORT, TIMEOUT_S, Api, WebBroker, wait_until
 
 CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"

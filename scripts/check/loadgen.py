@@ -1,6 +1,15 @@
 """Implements loadgen.sh."""
 
-import argparse, contextlib, json, os, re, signal, subprocess, sys, tempfile, time
+import argparse
+import contextlib
+import json
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import time
 from pathlib import Path
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))

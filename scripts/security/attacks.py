@@ -21,11 +21,10 @@ import threading
 import time
 from pathlib import Path
 
-from cryptography.hazmat.primitives import serialization
-
 import lab
 import wire
 from brokers import eventually
+from cryptography.hazmat.primitives import serialization
 from lab import PASSWORDS, Certificate, b64, frame
 from schema import Repeat
 
@@ -339,7 +338,7 @@ def unread(it, connections, times, name, version, body):
     [sender.start() for sender in senders]
     time.sleep(4)
     served = outcome_of(lambda _: all(it.user("admin").is_served() for _ in range(4)), it)
-    for hog, sender in zip(hogs, senders):
+    for hog, sender in zip(hogs, senders, strict=True):
         with contextlib.suppress(OSError):
             hog.socket.shutdown(socket.SHUT_RDWR)
         sender.join()

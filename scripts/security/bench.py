@@ -16,12 +16,11 @@ import tempfile
 import time
 from pathlib import Path
 
-from cryptography.hazmat.primitives.asymmetric import rsa
-
 import attacks
 import lab
 import wire
 from brokers import Broker, free_port
+from cryptography.hazmat.primitives.asymmetric import rsa
 
 OUT, ROUNDS = Path(sys.argv[1]).resolve(), int(os.environ.get("ROUNDS", 3))
 PARTS, AGE_SECONDS = sys.argv[2:] or ["wire", "handshakes", "acls", "flood"], int(os.environ.get("AGE_SECONDS", 30))
@@ -123,8 +122,8 @@ def compare_wire(folder):
         turns = [(broker, listener) for broker in (ours, kafka) for listener in broker.ports]
         # The first round warms up the JVM.
         rounds = [[wire_round(*turn, number) for turn in turns] for number in range(ROUNDS + 1)][1:]
-    medians = [[statistics.median(column) for column in zip(*of_turn)] for of_turn in zip(*rounds)]
-    for (broker, listener), measurements in zip(turns, medians):
+    medians = [[statistics.median(column) for column in zip(*of_turn, strict=True)] for of_turn in zip(*rounds, strict=True)]
+    for (broker, listener), measurements in zip(turns, medians, strict=True):
         say("{} {}: produce {:.0f} MB/s, {:.2f} CPU-s/GB; fetch {:.0f} MB/s, {:.2f} CPU-s/GB".format(broker.name, listener, *measurements))
     say(f"fetch CPU, ratio of TLS to plaintext: corelog {medians[1][3] / medians[0][3]:.2f}, kafka {medians[3][3] / medians[2][3]:.2f}")
 

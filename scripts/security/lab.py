@@ -12,13 +12,12 @@ import struct
 import time
 from pathlib import Path
 
+import wire
+from brokers import Broker, free_port
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa, utils
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
-
-import wire
-from brokers import Broker, free_port
 
 PEM = serialization.Encoding.PEM
 MEMORY = 512 << 20
@@ -36,7 +35,7 @@ class Certificate:
     def __init__(self, folder, name, issuer=None, ca=False, days=(-1, 30), usage=None, subject=None, key=None, password=None, more=()):
         self.key, self.path = key or ec.generate_private_key(ec.SECP256R1()), str(folder / f"{name}.pem")
         self.subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, subject or name)])
-        signer, now = issuer or self, datetime.datetime.now(datetime.timezone.utc)
+        signer, now = issuer or self, datetime.datetime.now(datetime.UTC)
         begin, end = (now + datetime.timedelta(days=day) for day in days)
         builder = x509.CertificateBuilder(signer.subject, self.subject, self.key.public_key(), x509.random_serial_number(), begin, end)
         builder = builder.add_extension(x509.BasicConstraints(ca, None), True)
@@ -181,7 +180,7 @@ class Client(wire.Client):
         salted = hashlib.pbkdf2_hmac("sha256", password.encode(), base64.b64decode(reported["s"]), int(reported["i"]))
         key, signed = hmac.digest(salted, b"Client Key", "sha256"), f"c=biws,r={reported['r']}"
         signature = hmac.digest(hashlib.sha256(key).digest(), f"{first},{challenge},{signed}".encode(), "sha256")
-        return f"{signed},p={base64.b64encode(bytes(a ^ b for a, b in zip(key, signature))).decode()}".encode()
+        return f"{signed},p={base64.b64encode(bytes(a ^ b for a, b in zip(key, signature, strict=True))).decode()}".encode()
 
     def scram(self, *credentials):
         return self.token(self.scram_last(*credentials))

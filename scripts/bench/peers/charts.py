@@ -51,8 +51,8 @@ def bars(section, cases):
     """Draws a row of panels per case, with one panel for each of its first two metrics."""
     heights = [0.45 + 0.25 * len(section.measured(case)) for case in cases]
     figure = Figure((WIDTH_INCHES, sum(heights) + 0.9))
-    for case, row in zip(cases, figure.subplots(len(cases), 2, squeeze=False, sharey="row", height_ratios=heights)):
-        for axes, metric in zip(row, section.cases[case]["metrics"]):
+    for case, row in zip(cases, figure.subplots(len(cases), 2, squeeze=False, sharey="row", height_ratios=heights), strict=True):
+        for axes, metric in zip(row, section.cases[case]["metrics"], strict=False):
             draw_bars(axes, section, case, metric)
         row[0].set_ylabel(textwrap.fill(case, 15), rotation=0, ha="right", va="center", weight="bold", labelpad=12)
     legend = [Patch(**bar_style(GREY, True), label="flushes before it acknowledges"),
@@ -80,7 +80,7 @@ def draw_curve(axes, about, name, points):
 def curves(section, cases):
     """Draws latency against offered load."""
     figure = Figure((WIDTH_INCHES, 4.2))
-    for axes, metric in zip(figure.subplots(1, 2), section.cases[cases[0]]["metrics"]):
+    for axes, metric in zip(figure.subplots(1, 2), section.cases[cases[0]]["metrics"], strict=False):
         by_load = {section.cases[case]["offered_mb"]: section.spreads(case, metric) for case in cases}
         values = [value for spreads in by_load.values() for spread in spreads.values() for value in spread.values] or [1]
         axes.set(title=caption(metric), xlabel="offered load, MB/s", yscale="log", xlim=(0, 1.08 * max(by_load)),

@@ -97,10 +97,10 @@ def add_results(document, section):
     spreads = [section.spreads(*pair) for pair in pairs]
     cells = [[found[name].text() if name in found else "–" for name in names] for found in spreads]
     if len(names) > 4:
-        document.table(["Contestant", *(f"{case}: {METRICS[metric].label}" for case, metric in pairs)], zip(names, *cells))
+        document.table(["Contestant", *(f"{case}: {METRICS[metric].label}" for case, metric in pairs)], zip(names, *cells, strict=True))
     else:
         document.table(["Case", "Metric", *names],
-                       ([case, METRICS[metric].label, *row] for (case, metric), row in zip(pairs, cells)))
+                       ([case, METRICS[metric].label, *row] for (case, metric), row in zip(pairs, cells, strict=True)))
 
 
 def add_failures(document, section):

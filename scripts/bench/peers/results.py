@@ -6,8 +6,8 @@ Each further line is a run. Round 0 is the warm-up, which the statistics exclude
 
 import json
 import statistics
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Callable
 
 SUBJECT = "Corelog"
 

@@ -3,8 +3,8 @@
 import re
 import subprocess
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Callable
 
 from brokers import Failure
 

@@ -1,9 +1,9 @@
 """The comparisons. Each section defines its cases, warms the contestants up and runs the rounds."""
 
 import contextlib
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Callable
 
 import bench
 

@@ -13,10 +13,9 @@ import sys
 import time
 import urllib.request
 
+import proxy
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
-
-import proxy
 
 TOPIC = "events"
 GROUP = "readers"

@@ -12,9 +12,26 @@ from pathlib import Path
 
 import wire
 from brokers import UNHEALTHY, Failure, exit_on_sigterm
-from clients import HERE, Counter, Member, RawProducers, commit, committed, franz_command, high_watermark
-from clients import java_command, java_libs, python_command, read, repeating, same_records, send, start_offset
-from clients import write, write_with
+from clients import (
+    HERE,
+    Counter,
+    Member,
+    RawProducers,
+    commit,
+    committed,
+    franz_command,
+    high_watermark,
+    java_command,
+    java_libs,
+    python_command,
+    read,
+    repeating,
+    same_records,
+    send,
+    start_offset,
+    write,
+    write_with,
+)
 from clusters import KAFKA_LIBS, TIMEOUT_S, Corelog, Kafka, Lab, Mirror, Proxy, require, same, wait
 from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, Producer
 from open_transactions import end_open_transactions
@@ -185,7 +202,7 @@ def failover(lab):
     source.create("shared")
     raw = RawProducers(source)
     copied = values("copied", len(old_producers))
-    for producer, value in zip(old_producers, copied):
+    for producer, value in zip(old_producers, copied, strict=True):
         raw.write_first(producer | {"TransactionalId": None}, "shared", value)
     source.create("open")
     source.create("output", 3)
@@ -219,7 +236,7 @@ def failover(lab):
     raw = RawProducers(target)
 
     def write_first_batches(producers, topic, prefix):
-        for producer, value in zip(producers, values(prefix, len(producers))):
+        for producer, value in zip(producers, values(prefix, len(producers)), strict=True):
             raw.write_first(producer, topic, value)
             if producer["TransactionalId"]:
                 raw.commit(producer)

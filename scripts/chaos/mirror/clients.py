@@ -13,8 +13,15 @@ from pathlib import Path
 import wire
 from brokers import wait_until
 from clusters import TIMEOUT_S, Pending, require, same, wait
-from confluent_kafka import OFFSET_BEGINNING, Consumer, IsolationLevel, KafkaError, Producer, TopicPartition
-from confluent_kafka import ConsumerGroupTopicPartitions
+from confluent_kafka import (
+    OFFSET_BEGINNING,
+    Consumer,
+    ConsumerGroupTopicPartitions,
+    IsolationLevel,
+    KafkaError,
+    Producer,
+    TopicPartition,
+)
 from confluent_kafka.admin import OffsetSpec
 
 HERE = Path(__file__).resolve().parent
@@ -110,7 +117,7 @@ def read(cluster, topic, isolation="read_committed"):
 def same_records(description, actual, expected):
     """Requires equal lists, which must not be empty, and reports the first difference."""
     require(expected, f"{description}: there is no record to compare")
-    for found, wanted in zip(actual, expected):
+    for found, wanted in zip(actual, expected, strict=False):
         same(description, found, wanted)
     same(f"{description}: the number of records", len(actual), len(expected))
 
@@ -242,7 +249,7 @@ class Member:
         def has_counts():
             require(not self.process.ended(), f"the member of {self.group} has exited with {self.process.ending()}")
             found, _ = self.progress()
-            if any(have < want for have, want in zip(found, counts)):
+            if any(have < want for have, want in zip(found, counts, strict=False)):
                 raise Pending(found)
             return True
 

@@ -8,8 +8,7 @@ import json
 import re
 import subprocess
 
-from brokers import wait_until
-from brokers import UNHEALTHY
+from brokers import UNHEALTHY, wait_until
 from clusters import KAFKA_LIBS, TIMEOUT_S, Pending, require, same
 
 

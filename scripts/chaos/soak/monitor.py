@@ -141,7 +141,7 @@ class Monitor:
         row["relative_cpu"] = row["cluster_cpus"] * 1000 / calibration_ms()
         row["load_average"] = os.getloadavg()[0]
         with ThreadPoolExecutor() as pool:
-            for node, values in zip(self.cluster.nodes, pool.map(self.sample_node, self.cluster.nodes)):
+            for node, values in zip(self.cluster.nodes, pool.map(self.sample_node, self.cluster.nodes), strict=True):
                 row |= {f"{name}_{node}": value for name, value in values.items()}
         row["disk_mib_store"] = size_mib(self.cluster.data("store"))
         row["disk_mib_logs"] = size_mib(self.cluster.work / "logs")

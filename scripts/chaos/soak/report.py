@@ -47,7 +47,7 @@ def draw_panel(axes, samples, lines):
     minutes = [row["seconds"] / 60 for row in samples]
     is_latency = "p99_ms" in lines
     dots = {"marker": ".", "markersize": 4, "markevery": [bool(row["calm"]) for row in samples]} if is_latency else {}
-    for color, (column, label) in zip(COLORS, lines.items()):
+    for color, (column, label) in zip(COLORS, lines.items(), strict=False):
         values = [row.get(column, math.nan) for row in samples]
         axes.plot(minutes, values, color=color, label=label, linewidth=0.5 if is_latency else 1, **dots)
     if is_latency:
@@ -69,7 +69,7 @@ def draw(path, results, panels):
         faults = [it for it in results.faults if it.kind in kinds]
         return [(it.start_s / 60, (min(it.end_s, results.seconds) - it.start_s) / 60) for it in faults]
 
-    for axes, (title, lines) in zip(upper, panels.items()):
+    for axes, (title, lines) in zip(upper, panels.items(), strict=False):
         axes.set_title(title, loc="left")
         draw_panel(axes, results.samples, lines)
         for start, length in spans(*FAULT_KINDS):

@@ -3,13 +3,12 @@
 import sys
 import time
 
+import checks
+from checks import fails, holds, is_balanced, same, until
 from kafka import KafkaAdminClient, KafkaConsumer, KafkaProducer, TopicPartition
 from kafka.admin import NewTopic
 from kafka.errors import InvalidProducerEpochError, KafkaError, ProducerFencedError
 from kafka.structs import OffsetAndMetadata
-
-import checks
-from checks import fails, holds, is_balanced, same, until
 
 BOOTSTRAP, RUN = sys.argv[1:]
 CONNECTION = {"bootstrap_servers": BOOTSTRAP}

@@ -3,11 +3,10 @@
 import sys
 import time
 
-from confluent_kafka import Consumer, IsolationLevel, KafkaError, KafkaException, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
-
 import checks
 from checks import fails, holds, is_balanced, same, until
+from confluent_kafka import Consumer, IsolationLevel, KafkaError, KafkaException, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, NewTopic, OffsetSpec
 
 BOOTSTRAP, RUN = sys.argv[1:]
 CONNECTION = {"bootstrap.servers": BOOTSTRAP}

@@ -29,7 +29,8 @@ class Choose:
         if not self.distinct:
             return schema.Repeat(make(), self.count)
         elements = []
-        for self.number in range(self.count):
+        for number in range(self.count):
+            self.number = number
             elements.append(make())
         self.number = 0
         return elements

@@ -3,8 +3,8 @@
 import os
 import time
 
-from wire import NONE, batch, record
 from few_fds import LIMIT, idle, no_broken_disk
+from wire import NONE, batch, record
 
 
 def flood(c):

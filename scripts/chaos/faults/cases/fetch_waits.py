@@ -95,7 +95,7 @@ def gone(c):
         base = kept()
         # Few clients with many partitions each, then many with few.
         for partitions, clients, pause in ((2000, 400, 0.004), (8, 20_000, 0)):
-            for number in range(clients):
+            for _ in range(clients):
                 reader = Client(broker.port)
                 reader.send(*FETCH, fetch("t", [(p % 8, 0) for p in range(partitions)], wait_ms=2**31 - 1))
                 time.sleep(pause)

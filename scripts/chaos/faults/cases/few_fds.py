@@ -27,7 +27,7 @@ def fill(c, client, partitions, rounds):
         for _ in range(rounds):
             for first in range(0, partitions, 50):
                 parts = range(first, min(partitions, first + 50))
-                for partition, code in zip(parts, client.produce("t", [(p, data) for p in parts])):
+                for partition, code in zip(parts, client.produce("t", [(p, data) for p in parts]), strict=True):
                     (rejected if code else taken)[code or partition] += 1
     except (OSError, EOFError) as error:
         responded = f"{type(error).__name__} {error}"

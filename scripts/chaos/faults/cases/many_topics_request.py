@@ -15,7 +15,7 @@ def many_topics(c):
     one = struct.pack(">ihii", 1, 1, 0, 0)
     body = (
         struct.pack(">i", NAMES)
-        + b"".join(text("n%08d" % n) + one for n in range(NAMES))
+        + b"".join(text(f"n{n:08d}") + one for n in range(NAMES))
         + struct.pack(">ib", 30000, 1)
     )
     with c.others(broker, topics=True) as others:

@@ -48,14 +48,30 @@ PRODUCE = {
     "large": "--create 6 --record-bytes 1024 --batch-bytes 65536 --connections 3 --in-flight 27",
     "mid": "--create 6 --record-bytes 100 --batch-bytes 16384 --connections 3 --in-flight 7",
     "small": "--create 126 --record-bytes 100 --batch-records 1 --connections 63 --in-flight 5",
-    "wide": "--create 112 --record-bytes 100 --batch-records 1 --partitions-per-request 16 --connections 7 --in-flight 5",
+    "wide": "--create 112 --record-bytes 100 --batch-records 1 --partitions-per-request 16 "
+    "--connections 7 --in-flight 5",
     "low": "--create 6 --record-bytes 200 --batch-records 1 --connections 3 --in-flight 5 --rate 1000",
 }
 LATENCIES = ["p50_ms", "p99_ms", "p99_9_ms", "max_ms", "n"]
 COUNTS = ["written_per_byte", "faults_per_gb", "faults_per_request", "switches_per_request", "enters_per_request",
           "node_cpu_percent", "node_wakeups_per_s"]
-COLUMNS = ["workload", "contestant", "round", "what", "ok", "records_per_s", "mb_per_s", "cpu_s_per_gb", "cpu_s_per_million",
-           *LATENCIES, "loadgen_cpu_s_per_gb", "others_busy", "requests_per_s", "cpu_us_per_request", *COUNTS]
+COLUMNS = [
+    "workload",
+    "contestant",
+    "round",
+    "what",
+    "ok",
+    "records_per_s",
+    "mb_per_s",
+    "cpu_s_per_gb",
+    "cpu_s_per_million",
+    *LATENCIES,
+    "loadgen_cpu_s_per_gb",
+    "others_busy",
+    "requests_per_s",
+    "cpu_us_per_request",
+    *COUNTS,
+]
 
 
 def option(options, name):
@@ -78,7 +94,7 @@ def known_brokers(port):
 
 
 def prioritise(pid):
-    """Applies NICE to the session too. With autogroup scheduling, a process's nice level counts only within its session."""
+    """Applies NICE to the session too. With autogroup scheduling, a nice level counts only within its session."""
     group = Path(f"/proc/{pid}/autogroup")
     if NICE and group.exists():
         group.write_text(str(NICE))
@@ -333,7 +349,9 @@ class Results:
     def add(self, workload, contestant, number, what, report, others):
         """Adds a run. CPU time and counts per request are sums over the nodes; counts per byte are per replica."""
         latency, own = (report.get(key) or {} for key in ("latency", "own_cpu"))
-        payload, records, requests, seconds = (report.get(key, 0) for key in ("bytes", "records", "requests", "seconds"))
+        payload, records, requests, seconds = (
+            report.get(key, 0) for key in ("bytes", "records", "requests", "seconds")
+        )
         counts, nodes = report["counts"], report["nodes"]
         per = lambda name, units: counts[name] / units if units and name in counts else None
         self.add_row(
@@ -411,8 +429,11 @@ def profile():
         load = loadgen(broker, "produce", "profiled", f"{PRODUCE['large']} --duration {SECONDS + 6}", "profiled")
         time.sleep(4)
         data = DATA / "perf.data"
-        subprocess.run(["perf", "record", "-q", "-F", "999", "-p", str(broker.process.pid), "-o", data, "--", "sleep", "4"],
-                       check=True, stderr=subprocess.DEVNULL)
+        subprocess.run(
+            ["perf", "record", "-q", "-F", "999", "-p", str(broker.process.pid), "-o", data, "--", "sleep", "4"],
+            check=True,
+            stderr=subprocess.DEVNULL,
+        )
         finish(load)
         (OUT / "raw" / "profiled.json").unlink()
         report = subprocess.run(["perf", "report", "-i", data, "--stdio", "-s", "symbol", "--percent-limit", "0.5"],
@@ -424,7 +445,9 @@ def profile():
 
 
 def engine():
-    out = subprocess.run([binaries.JOURNAL_BENCH, "--dir", DATA / "journal-bench"], check=True, capture_output=True, text=True)
+    out = subprocess.run(
+        [binaries.JOURNAL_BENCH, "--dir", DATA / "journal-bench"], check=True, capture_output=True, text=True
+    )
     (OUT / "engine.csv").write_text(out.stdout)
     print(out.stdout)
 
@@ -441,7 +464,10 @@ def disk():
                "--overwrite=1", "--time_based", "--runtime=5", "--output-format=json", *more]
         write = json.loads(subprocess.run(job, check=True, capture_output=True, text=True).stdout)["jobs"][0]["write"]
         percentile = write["clat_ns"]["percentile"]
-        rows.append(f"{name},{write['bw_bytes'] / 1e6:.0f},{percentile['50.000000'] / 1e3:.0f},{percentile['99.000000'] / 1e3:.0f}")
+        rows.append(
+            f"{name},{write['bw_bytes'] / 1e6:.0f},"
+            f"{percentile['50.000000'] / 1e3:.0f},{percentile['99.000000'] / 1e3:.0f}"
+        )
     path.unlink()
     (OUT / "disk.csv").write_text("\n".join(rows) + "\n")
     print("\n".join(rows))
@@ -449,7 +475,10 @@ def disk():
 
 def environment(runs):
     run = lambda *words: subprocess.run(words, capture_output=True, text=True, cwd=ROOT)
-    cpu = next((line.split(":")[1].strip() for line in Path("/proc/cpuinfo").read_text().split("\n") if "model name" in line), "?")
+    cpu = next(
+        (line.split(":")[1].strip() for line in Path("/proc/cpuinfo").read_text().split("\n") if "model name" in line),
+        "?",
+    )
     where = run("findmnt", "-n", "-o", "SOURCE,FSTYPE,OPTIONS", "-T", str(DATA)).stdout.strip()
     device = where.split()[0].rsplit("/", 1)[-1] if where else ""
     cache = Path(f"/sys/block/{device}/queue/write_cache")
@@ -457,15 +486,26 @@ def environment(runs):
     kafka = "none"
     if LIBS:
         jar = next((p.name for p in Path(LIBS).glob("kafka-server-4*.jar")), "?")
-        kafka = f"{jar}, {run('java', '-version').stderr.split(chr(10))[0]}, heap 1 GiB, stock settings but prompt file deletion"
+        kafka = (
+            f"{jar}, {run('java', '-version').stderr.split(chr(10))[0]}, heap 1 GiB, "
+            "stock settings but prompt file deletion"
+        )
     commit = run("git", "rev-parse", "--short", "HEAD").stdout.strip()
-    lines = [f"date        {time.strftime('%Y-%m-%d %H:%M')}", f"commit      {commit}", f"cpu         {CPUS} x {cpu}", memory,
-             f"kernel      {platform.release()}", f"disk        {where}",
-             f"write cache {cache.read_text().strip() if cache.exists() else '?'}",
-             f"huge pages  {Path('/sys/kernel/mm/transparent_hugepage/enabled').read_text().strip()}",
-             f"kafka       {kafka}", f"corelog     {'--memory ' + MEMORY if MEMORY else 'stock settings'}",
-             f"runs        {ROUNDS} rounds of {runs}",
-             f"priority    nice {NICE} for brokers and loadgen alike", f"load        {os.getloadavg()} before"]
+    lines = [
+        f"date        {time.strftime('%Y-%m-%d %H:%M')}",
+        f"commit      {commit}",
+        f"cpu         {CPUS} x {cpu}",
+        memory,
+        f"kernel      {platform.release()}",
+        f"disk        {where}",
+        f"write cache {cache.read_text().strip() if cache.exists() else '?'}",
+        f"huge pages  {Path('/sys/kernel/mm/transparent_hugepage/enabled').read_text().strip()}",
+        f"kafka       {kafka}",
+        f"corelog     {'--memory ' + MEMORY if MEMORY else 'stock settings'}",
+        f"runs        {ROUNDS} rounds of {runs}",
+        f"priority    nice {NICE} for brokers and loadgen alike",
+        f"load        {os.getloadavg()} before",
+    ]
     (OUT / "environment.txt").write_text("\n".join(lines) + "\n")
 
 
@@ -501,7 +541,9 @@ def main():
     wanted = sys.argv[1:] or [*PRODUCE, *others]
     results = begin(wanted, [*data_path.WORKLOADS, *others, "restart", "idle", "maintenance", "compaction"])
     two = lambda: [Corelog("corelog"), Kafka("kafka")]
-    single_nodes = two if os.environ.get("KAFKA_FLUSH") == "0" else lambda: [*two(), Kafka("kafka-flush", "flush.messages=1")]
+    single_nodes = (
+        two if os.environ.get("KAFKA_FLUSH") == "0" else lambda: [*two(), Kafka("kafka-flush", "flush.messages=1")]
+    )
     for workload in wanted:
         if workload in data_path.WORKLOADS:
             data_path.run(results, workload, single_nodes if workload in PRODUCE else two)
@@ -510,9 +552,15 @@ def main():
         if workload in wanted:
             data_path.open_loop(results, workload, single_nodes(), rate / share, workload == "tail")
             results.save()
-    for name, body in [("profile", profile), ("engine", engine), ("disk", disk), ("restart", long_lived.restart),
-                       ("idle", lambda: long_lived.idle(results)), ("maintenance", lambda: long_lived.maintenance(results)),
-                       ("compaction", long_lived.compaction)]:
+    for name, body in [
+        ("profile", profile),
+        ("engine", engine),
+        ("disk", disk),
+        ("restart", long_lived.restart),
+        ("idle", lambda: long_lived.idle(results)),
+        ("maintenance", lambda: long_lived.maintenance(results)),
+        ("compaction", long_lived.compaction),
+    ]:
         if name in wanted:
             body()
     with (OUT / "environment.txt").open("a") as file:
@@ -525,8 +573,11 @@ def saved_rate():
     """Returns Kafka's `large` rate from an earlier run in the same results directory."""
     path = OUT / "results.csv"
     rows = list(csv.DictReader(path.open())) if path.exists() else []
-    rates = [float(row["records_per_s"]) for row in rows
-             if (row["workload"], row["contestant"], row["what"]) == ("large", "kafka", "produce") and row["records_per_s"]]
+    rates = [
+        float(row["records_per_s"])
+        for row in rows
+        if (row["workload"], row["contestant"], row["what"]) == ("large", "kafka", "produce") and row["records_per_s"]
+    ]
     return statistics.median(rates) if rates else 100_000.0
 
 

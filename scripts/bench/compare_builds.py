@@ -72,7 +72,9 @@ def evaluate(results, workloads, aged):
         lines.append([workload, what, len(found), name, *(f"{value:.3f}" for value in (middle, low, high)), verdict])
         for column in ["p50_ms", "p99_ms"] if workload.startswith("low") else ["mb_per_s"]:
             if found := results.ratios(workload, what, column, *(("aged", "fresh") if aged else ("new", "base"))):
-                lines.append([workload, what, len(found), column, *(f"{value:.3f}" for value in interval(found)), "info"])
+                lines.append(
+                    [workload, what, len(found), column, *(f"{value:.3f}" for value in interval(found)), "info"]
+                )
     bench.save_table("aged" if aged else "pairs", lines)
     return good
 

@@ -48,7 +48,18 @@ SCALE_PAGES = {
     "/explain/topic/wide": ["Checked at"],
 }
 TAIL_PAGE = "/topics/load/records"
-LOAD_PAGES = ["/", "/nodes", "/nodes/1", "/topics", "/topics/load", TAIL_PAGE, "/groups", "/groups/group-0", "/clients", "/acls"]
+LOAD_PAGES = [
+    "/",
+    "/nodes",
+    "/nodes/1",
+    "/topics",
+    "/topics/load",
+    TAIL_PAGE,
+    "/groups",
+    "/groups/group-0",
+    "/clients",
+    "/acls",
+]
 
 # Resolves to the time since the start of navigation at which a frame with all texts and no pending part was painted.
 FIRST_SCREEN = """texts => { window.firstScreen = new Promise(resolve => {
@@ -81,14 +92,23 @@ def populate(broker, topics, groups):
         for batch in [small[at : at + 50] for at in range(0, len(small), 50)] + [[it] for it in wide]:
             for topic in client.request("CreateTopics", 7, {"Topics": batch, "timeoutMs": 120_000})["Topics"]:
                 assert topic["ErrorCode"] == wire.NONE, topic
-        records = wire.batch([wire.record(b'{"order": %d}' % number, number, b"key-%d" % number) for number in range(20)])
+        records = wire.batch(
+            [wire.record(b'{"order": %d}' % number, number, b"key-%d" % number) for number in range(20)]
+        )
         for name in topics:
             wait_until(f"the leader of {name}", lambda: client.produce(name, [(0, records)]) == [wire.NONE])
 
         def commit(group):
             topic, count = groups[group]
-            parts = [{"PartitionIndex": index, "CommittedOffset": 0, "CommittedMetadata": None} for index in range(count)]
-            return {"GroupId": group, "GenerationIdOrMemberEpoch": -1, "MemberId": "", "Topics": [{"Name": topic, "Partitions": parts}]}
+            parts = [
+                {"PartitionIndex": index, "CommittedOffset": 0, "CommittedMetadata": None} for index in range(count)
+            ]
+            return {
+                "GroupId": group,
+                "GenerationIdOrMemberEpoch": -1,
+                "MemberId": "",
+                "Topics": [{"Name": topic, "Partitions": parts}],
+            }
 
         def commit_pending():
             responses = pipelined(client, "OffsetCommit", 2, [commit(group) for group in pending])
@@ -139,7 +159,10 @@ def scale(options):
         add_security(broker)
         print(f"{sum(topics.values())} partitions in {len(topics)} topics and {len(groups)} groups, created in "
               f"{time.monotonic() - began:.0f} s. Each page is loaded {options.loads} times with an empty cache.")
-        print("`files` is the median time until the first API call, in which the browser loads and runs the console's files.")
+        print(
+            "`files` is the median time until the first API call, "
+            "in which the browser loads and runs the console's files."
+        )
         print(f"{'page':<28}{'median':>7}{'worst':>7}{'files':>7}  worst time of each API call (ms)")
         worst = 0
         # The connection is the content of the Clients page.
@@ -160,7 +183,7 @@ def scale(options):
 
 
 def record_consoles(broker, options):
-    """Opens ten pages in Chromium. Returns the streams that they hold, and the (path, interval) pairs that each polls."""
+    """Opens ten pages in Chromium. Returns their open streams, and the (path, interval) pairs that each polls."""
     with chromium() as browser:
         requests = {route: [] for route in LOAD_PAGES}
         for route, sent in requests.items():
@@ -178,10 +201,17 @@ def record_consoles(broker, options):
                 paths[request.url.removeprefix(broker.api.origin)].append(request.timing["startTime"] / 1000)
         held = [path for path in paths if "/stream" in path]
         # A busy browser only lengthens the intervals, so the shortest one counts.
-        gaps = {path: [b - a for a, b in zip(at, at[1:], strict=False) if b - a > 1] for path, at in paths.items() if path not in held}
+        gaps = {
+            path: [b - a for a, b in zip(at, at[1:], strict=False) if b - a > 1]
+            for path, at in paths.items()
+            if path not in held
+        }
         polled = [(path, min(seconds)) for path, seconds in gaps.items() if seconds]
         assert held or polled, f"{route} repeats no request"
-        print(f"{route}:", ", ".join([f"{path} every {interval:.1f} s" for path, interval in polled] + held).replace("/api/v1", ""))
+        print(
+            f"{route}:",
+            ", ".join([f"{path} every {interval:.1f} s" for path, interval in polled] + held).replace("/api/v1", ""),
+        )
         streams += held
         consoles.append(polled)
     assert any("/records/stream" in path for path in streams), "no page follows a topic"
@@ -250,7 +280,9 @@ class Replay(contextlib.AbstractContextManager):
         with self.connect() as connection:
             cursor = None
             while not self.is_over.is_set():
-                query = urllib.parse.urlencode({"contains": "no record has this text"} | ({"cursor": cursor} if cursor else {}))
+                query = urllib.parse.urlencode(
+                    {"contains": "no record has this text"} | ({"cursor": cursor} if cursor else {})
+                )
                 page = json.loads(self.get(connection, f"/api/v1/topics/archive/records?{query}"))
                 cursor, self.scanned = page["next_cursor"], self.scanned + page["scanned"]
 
@@ -258,7 +290,17 @@ class Replay(contextlib.AbstractContextManager):
 def produce(topic, flags):
     """Runs loadgen and returns its report. A run that falls behind its rate still has one."""
     with tempfile.NamedTemporaryFile("r") as report:
-        command = [os.environ["LOADGEN"], "produce", "-q", "-b", f"127.0.0.1:{PORT}", "--topic", topic, "--json", report.name]
+        command = [
+            os.environ["LOADGEN"],
+            "produce",
+            "-q",
+            "-b",
+            f"127.0.0.1:{PORT}",
+            "--topic",
+            topic,
+            "--json",
+            report.name,
+        ]
         done = subprocess.run(command + flags.split(), capture_output=True, text=True)
         result = json.loads(report.read() or "{}")
     assert result.get("latency"), f"loadgen failed:\n{done.stdout}{done.stderr}"
@@ -268,11 +310,15 @@ def produce(topic, flags):
 def load(options):
     workload = f"{WORKLOADS[options.workload]} --payload text --warmup 1 --duration {options.seconds}"
     with open_broker(options.memory or "1GiB", "log.retention.check.interval.ms=1000") as broker:
-        # Retention bounds the disk use. The produce runs evict the archive from the cache, so the search reads the disk.
+        # Retention bounds the disk use. The produce runs evict the archive from the cache, so searches read the disk.
         retention = {"retention.bytes": str(256 << 20), "segment.bytes": str(128 << 20)}
         broker.api.call("POST", "/topics", {"name": "load", "partitions": 6, "configs": retention})
         topics = {f"topic-{number}": 10 for number in range(50)}
-        populate(broker, topics, {f"group-{number}": ("load", 6) if number < 5 else (f"topic-{number}", 10) for number in range(50)})
+        populate(
+            broker,
+            topics,
+            {f"group-{number}": ("load", 6) if number < 5 else (f"topic-{number}", 10) for number in range(50)},
+        )
         add_security(broker)
         produce("archive", f"--create 6 --payload text --records {options.archive_mib << 10}")
         streams, consoles = record_consoles(broker, options)
@@ -284,15 +330,23 @@ def load(options):
         for number in range(1, options.rounds + 1):
             for kind in ("quiet", "busy") if number % 2 else ("busy", "quiet"):
                 cpu_before, began = time.process_time(), time.monotonic()
-                with Replay(broker.api.port, streams, consoles, number) if kind == "busy" else contextlib.nullcontext() as replay:
+                with (
+                    Replay(broker.api.port, streams, consoles, number)
+                    if kind == "busy"
+                    else contextlib.nullcontext() as replay
+                ):
                     report = produce("load", f"{workload} --seed {number}")
                 seconds, latency = time.monotonic() - began, report["latency"]
                 p99[kind].append(latency["p99_ms"])
                 line = f"round {number:>2} {kind:<5} p50 {latency['p50_ms']:6.2f} ms, p99 {latency['p99_ms']:7.2f} ms"
                 if replay:
                     assert replay.scanned and replay.stream_bytes, "the search or the live tail returned nothing"
-                    line += (f"; {len(replay.requests) / seconds:.1f} requests/s, search {replay.scanned / seconds / 1024:.0f} MiB/s, streams "
-                             f"{sum(replay.stream_bytes) / seconds / 1024:.0f} KiB/s, replay {(time.process_time() - cpu_before) / seconds:.1%} of a CPU")
+                    line += (
+                        f"; {len(replay.requests) / seconds:.1f} requests/s, "
+                        f"search {replay.scanned / seconds / 1024:.0f} MiB/s, streams "
+                        f"{sum(replay.stream_bytes) / seconds / 1024:.0f} KiB/s, "
+                        f"replay {(time.process_time() - cpu_before) / seconds:.1%} of a CPU"
+                    )
                 print(line + ("" if report["ok"] else "; loadgen reports a failure"))
         broker.check_alive()
     quiet, busy = map(statistics.median, p99.values())
@@ -301,7 +355,7 @@ def load(options):
 
 
 def cpu_seconds(broker):
-    """Returns the CPU time of all threads, including those that have ended. The clock id is that of clock_getcpuclockid(3)."""
+    """Returns the CPU time of all threads, including ended ones. The clock id is that of clock_getcpuclockid(3)."""
     return time.clock_gettime(~broker.process.pid << 3 | 2)
 
 
@@ -325,10 +379,16 @@ def idle(options):
             status = Path(f"/proc/{broker.process.pid}/status").read_text()
             field = lambda key: int(re.search(rf"^{key}:\s+(\d+)", status, re.M)[1])
             usage[name] = memory, cpu = field("VmRSS") << 10, (cpu_seconds(broker) - before[name]) / options.idle
-            print(f"{name:<12} resident {memory / 1e6:6.1f} MB (anonymous {field('RssAnon') * 1024 / 1e6:.1f}), {field('Threads')} threads, {cpu:.3%} of a CPU")
+            print(
+                f"{name:<12} resident {memory / 1e6:6.1f} MB (anonymous {field('RssAnon') * 1024 / 1e6:.1f}), "
+                f"{field('Threads')} threads, {cpu:.3%} of a CPU"
+            )
     memory, cpu = usage.pop("console on")
     for name, (other_memory, other_cpu) in usage.items():
-        print(f"against {name}: {(memory - other_memory) / 1e6:+.1f} MB (limit {MAX_IDLE_BYTES / 1e6:.0f}), {cpu - other_cpu:+.3%} of a CPU (limit {MAX_IDLE_CPU:.1%})")
+        print(
+            f"against {name}: {(memory - other_memory) / 1e6:+.1f} MB (limit {MAX_IDLE_BYTES / 1e6:.0f}), "
+            f"{cpu - other_cpu:+.3%} of a CPU (limit {MAX_IDLE_CPU:.1%})"
+        )
     return all(memory - other[0] <= MAX_IDLE_BYTES and cpu - other[1] <= MAX_IDLE_CPU for other in usage.values())
 
 

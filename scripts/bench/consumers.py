@@ -63,11 +63,23 @@ class Node(Broker):
         self.start().wait_until_started()
 
     def loadgen(self, command, topic, *flags):
-        return [binaries.LOADGEN, command, "-q", "-b", f"127.0.0.1:{self.port}", "--topic", topic, *self.client_flags, *flags]
+        return [
+            binaries.LOADGEN,
+            command,
+            "-q",
+            "-b",
+            f"127.0.0.1:{self.port}",
+            "--topic",
+            topic,
+            *self.client_flags,
+            *flags,
+        ]
 
     def run(self, command, topic, *flags):
         report = self.data.parent / "report.json"
-        result = subprocess.run(self.loadgen(command, topic, *flags, "--json", report), stdout=subprocess.PIPE, text=True)
+        result = subprocess.run(
+            self.loadgen(command, topic, *flags, "--json", report), stdout=subprocess.PIPE, text=True
+        )
         # A producer that falls behind its rate is a result too.
         if result.returncode != 0 and "does not keep up" not in result.stdout:
             sys.exit(f"loadgen {command} failed:\n{result.stdout}")
@@ -154,7 +166,9 @@ def follower(binary, folder):
             cluster.start(number, node)
         for node in nodes:
             node.wait_until_started()
-        producer, *consumers = [stack.enter_context(contextlib.closing(wire.Client(nodes[at].port))) for at in (0, 0, 1)]
+        producer, *consumers = [
+            stack.enter_context(contextlib.closing(wire.Client(nodes[at].port))) for at in (0, 0, 1)
+        ]
         topic = {"Name": "t", "NumPartitions": -1, "ReplicationFactor": -1,
                  "Assignments": [{"PartitionIndex": 0, "BrokerIds": [1, 2, 3]}]}
         producer.request("CreateTopics", 7, {"Topics": [topic], "timeoutMs": 30000})
@@ -184,7 +198,10 @@ def buffers(binary, folder):
         for _ in range(2):
             before = node.page_faults(), node.cpu()
             node.run("consume", "backlog", "--until-end", "--connections", "1", "-d", "60s")
-        return {"faults_per_mb": (node.page_faults() - before[0]) / 2048, "cpu_s_per_gb": (node.cpu() - before[1]) / 2.048}
+        return {
+            "faults_per_mb": (node.page_faults() - before[0]) / 2048,
+            "cpu_s_per_gb": (node.cpu() - before[1]) / 2.048,
+        }
 
 
 def tls(binary, folder):

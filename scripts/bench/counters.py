@@ -82,7 +82,9 @@ class Counters:
                 with contextlib.suppress(FileNotFoundError, ProcessLookupError):
                     status = fields(thread / "status")
                     values["wakeups", thread] = status["voluntary_ctxt_switches"]
-                    values["switches", thread] = status["voluntary_ctxt_switches"] + status["nonvoluntary_ctxt_switches"]
+                    values["switches", thread] = (
+                        status["voluntary_ctxt_switches"] + status["nonvoluntary_ctxt_switches"]
+                    )
         return {**values, ("seconds", None): time.monotonic()}
 
     def reset(self):

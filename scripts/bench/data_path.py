@@ -92,7 +92,9 @@ class Load:
         while is_rising() and len(rates) * step < MAX_KAFKA_WARMUP:
             rates.append(self.unmeasured(f"{bench.without(self.options, '--rate')} --duration {step}")["records_per_s"])
             self.make_space()
-        print(f"{self.broker.name} is {'NOT YET ' if is_rising() else ''}warm; records/s:", *map(round, rates), flush=True)
+        print(
+            f"{self.broker.name} is {'NOT YET ' if is_rising() else ''}warm; records/s:", *map(round, rates), flush=True
+        )
 
 
 def settle():
@@ -177,7 +179,9 @@ def shards(results):
     flags = lambda count: ["--cores", ",".join(str(cpus[index % len(cpus)]) for index in range(count)),
                            "--metadata-cores", str(cpus[-1])]
     for shape in ["small", "wide"]:
-        brokers = [bench.Corelog(f"{count}-shards", flags=flags(count), memory=bench.MEMORY or "2GiB") for count in SHARDS]
+        brokers = [
+            bench.Corelog(f"{count}-shards", flags=flags(count), memory=bench.MEMORY or "2GiB") for count in SHARDS
+        ]
         with bench.running(brokers):
             rounds(results, f"shards-{shape}", brokers, PRODUCE[shape])
 
@@ -221,8 +225,14 @@ def summarize(results, name):
     for workload, contestant, what in groups:
         if workload in interference.MAX_P99_RATIO and what == "busy":
             found = interference.p99_ratios(results, workload, contestant)
-            checks.append((workload, f"p99_ms of {contestant}, busy to quiet", statistics.median(found) if found else None,
-                           interference.MAX_P99_RATIO[workload] if contestant == name else None))
+            checks.append(
+                (
+                    workload,
+                    f"p99_ms of {contestant}, busy to quiet",
+                    statistics.median(found) if found else None,
+                    interference.MAX_P99_RATIO[workload] if contestant == name else None,
+                )
+            )
     verdict = lambda value, limit: ("not measured" if value is None else "info" if limit is None
                                     else "within" if value <= limit else "OVER")
     rows = [[*check, verdict(*check[2:])] for check in checks]

@@ -49,8 +49,16 @@ class Backlog:
     def replicate(self, count):
         """Gives each partition `count` replicas without changing its leader, and waits until they are in sync."""
         replicas = lambda leader: [(leader - 1 + step) % len(self.broker.nodes) + 1 for step in range(count)]
-        parts = [{"PartitionIndex": part["PartitionIndex"], "Replicas": replicas(part["LeaderId"])} for part in self.partitions()]
-        request(self.broker, "AlterPartitionReassignments", 0, {"TimeoutMs": 60_000, "Topics": [{"Name": TOPIC, "Partitions": parts}]})
+        parts = [
+            {"PartitionIndex": part["PartitionIndex"], "Replicas": replicas(part["LeaderId"])}
+            for part in self.partitions()
+        ]
+        request(
+            self.broker,
+            "AlterPartitionReassignments",
+            0,
+            {"TimeoutMs": 60_000, "Topics": [{"Name": TOPIC, "Partitions": parts}]},
+        )
         wait_until("the reassignment", lambda: all(len(part["IsrNodes"]) == count for part in self.partitions()))
 
     def delete(self):
@@ -58,7 +66,13 @@ class Backlog:
 
     def disk_bytes(self):
         """Counts all files except those of the producer, because a broker renames files before it frees them."""
-        words = ["du", "-scB1", "--exclude=load-*", "--exclude=@journal", *(node.dir / "data" for node in self.broker.nodes)]
+        words = [
+            "du",
+            "-scB1",
+            "--exclude=load-*",
+            "--exclude=@journal",
+            *(node.dir / "data" for node in self.broker.nodes),
+        ]
         return int(subprocess.run(words, capture_output=True, text=True).stdout.split()[-2])
 
     def free(self, action):
@@ -73,7 +87,9 @@ class Backlog:
 def measure(results, workload, load, number, what, options, work):
     """Measures the producer for exactly as long as `work` runs."""
     tag = f"{workload}-{load.broker.name}-{number}-{what}"
-    started = bench.loadgen(load.broker, "produce", load.topics[-1], f"{options} --warmup {WARMUP or 1} --duration {MAX_BUSY_SECONDS}", tag)
+    started = bench.loadgen(
+        load.broker, "produce", load.topics[-1], f"{options} --warmup {WARMUP or 1} --duration {MAX_BUSY_SECONDS}", tag
+    )
     with ThreadPoolExecutor() as pool:
         tasks = []
 

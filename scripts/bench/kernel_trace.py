@@ -20,7 +20,9 @@ def begin(path, after, seconds):
 
 def waits(path):
     """Returns one row per request type and thread type: count, then p50, p99 and total in ms."""
-    text = subprocess.run(["perf", "script", "-i", path, "-F", "cpu,time,event,trace", "--ns"], capture_output=True, text=True).stdout
+    text = subprocess.run(
+        ["perf", "script", "-i", path, "-F", "cpu,time,event,trace", "--ns"], capture_output=True, text=True
+    ).stdout
     took, issued, woken, running = collections.defaultdict(list), {}, {}, {}
     for cpu, seconds, event, rest in re.findall(r"\[(\d+)\]\s+([\d.]+):\s+\w+:(\w+): (.*)", text):
         now = float(seconds) * 1000
@@ -45,5 +47,13 @@ def waits(path):
     rows = []
     for name, times in sorted(took.items()):
         times.sort()
-        rows.append([name, len(times), round(times[len(times) // 2], 2), round(times[len(times) * 99 // 100], 2), round(sum(times))])
+        rows.append(
+            [
+                name,
+                len(times),
+                round(times[len(times) // 2], 2),
+                round(times[len(times) * 99 // 100], 2),
+                round(sum(times)),
+            ]
+        )
     return rows

@@ -24,7 +24,11 @@ PARTITIONS = {"corelog": int(os.environ.get("PARTITIONS", 100_000)),
 PARTITIONS_PER_TOPIC = 1_000
 ASKED = 100
 # Both brokers check retention and compaction every second.
-MAINTENANCE = {"log.retention.check.interval.ms": 1000, "log.cleaner.backoff.ms": 1000, "log.segment.delete.delay.ms": 200}
+MAINTENANCE = {
+    "log.retention.check.interval.ms": 1000,
+    "log.cleaner.backoff.ms": 1000,
+    "log.segment.delete.delay.ms": 200,
+}
 COMPACT = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0.01"}
 TIMEOUT = 1800
 # Compaction counts as finished when the broker uses at most SETTLED_CPU seconds of CPU in SETTLED seconds.
@@ -41,7 +45,10 @@ def with_maintenance():
 def fill(broker, topic, gb, options, record_bytes=1024):
     """Writes the given amount of data to a topic."""
     records = int(gb * 1e9 / record_bytes)
-    run = f"--record-bytes {record_bytes} --batch-bytes 65536 --connections 4 --in-flight 20 --records {records} {options}"
+    run = (
+        f"--record-bytes {record_bytes} --batch-bytes 65536 --connections 4 "
+        f"--in-flight 20 --records {records} {options}"
+    )
     report = bench.finish(bench.loadgen(broker, "produce", topic, run, "fill"))
     (OUT / "raw" / "fill.json").unlink()
     assert report["ok"], f"{topic} could not be filled"
@@ -58,7 +65,11 @@ class Meter:
         return counters.fields(f"/proc/{self.pid}/{file}")[name]
 
     def read(self):
-        return counters.cpu_seconds(self.pid), self.field("io", "read_bytes") / 1e9, self.field("io", "write_bytes") / 1e9
+        return (
+            counters.cpu_seconds(self.pid),
+            self.field("io", "read_bytes") / 1e9,
+            self.field("io", "write_bytes") / 1e9,
+        )
 
     def since(self):
         """Returns CPU seconds, GB read from disk and GB written to disk."""
@@ -89,7 +100,9 @@ def make_many(broker, partitions):
     for topic in topics:
         client.create(topic, PARTITIONS_PER_TOPIC)
         # Kafka responds before the partitions exist.
-        while any(part["ErrorCode"] for part in client.fetch(topic, [(p, 0) for p in range(PARTITIONS_PER_TOPIC)], wait_ms=0)):
+        while any(
+            part["ErrorCode"] for part in client.fetch(topic, [(p, 0) for p in range(PARTITIONS_PER_TOPIC)], wait_ms=0)
+        ):
             time.sleep(0.2)
     return topics, (Meter(broker).resident() - before) * 1024 / partitions
 
@@ -106,8 +119,15 @@ def median_ms(change):
 
 def allow(client, topic):
     """Creates an ACL."""
-    acl = {"ResourceType": 2, "ResourceName": topic, "ResourcePatternType": 3, "Principal": "User:somebody", "Host": "*",
-           "Operation": 3, "PermissionType": 3}
+    acl = {
+        "ResourceType": 2,
+        "ResourceName": topic,
+        "ResourcePatternType": 3,
+        "Principal": "User:somebody",
+        "Host": "*",
+        "Operation": 3,
+        "PermissionType": 3,
+    }
     assert client.request("CreateAcls", 1, {"Creations": [acl]})["Results"][0]["ErrorCode"] == wire.NONE
 
 
@@ -139,7 +159,11 @@ def idle(results):
 def ratio(results, workload, column, over, under):
     """Returns the median of the per-round ratios and its 90% confidence interval."""
     found = results.ratios(workload, "produce", column, over, under)
-    return [round(value, 2) for value in compare_builds.interval(found)] if len(found) == ROUNDS else ["a run has failed", "", ""]
+    return (
+        [round(value, 2) for value in compare_builds.interval(found)]
+        if len(found) == ROUNDS
+        else ["a run has failed", "", ""]
+    )
 
 
 def restart():
@@ -160,8 +184,11 @@ def restart():
                 broker.launch()
                 listens = time.monotonic() - begun
                 # Half of the sampled partitions hold data.
-                responded(broker.port, [(random.choice(written), random.randrange(of_each)) for _ in range(ASKED // 2)] +
-                         [(random.choice(topics), random.randrange(PARTITIONS_PER_TOPIC)) for _ in range(ASKED // 2)])
+                responded(
+                    broker.port,
+                    [(random.choice(written), random.randrange(of_each)) for _ in range(ASKED // 2)]
+                    + [(random.choice(topics), random.randrange(PARTITIONS_PER_TOPIC)) for _ in range(ASKED // 2)],
+                )
                 rows.append([broker.name, partitions, partitions // 10, GB, round(each, 2), round(listens, 2),
                              round(time.monotonic() - begun, 2), Meter(broker).resident()])
         finally:
@@ -186,16 +213,37 @@ def maintenance(results):
     save_table("maintenance-runs", [Run._fields, *runs])
     if traces:
         save_table("maintenance-waits", [["run", "round", "what", "count", "p50_ms", "p99_ms", "sum_ms"], *traces])
-    rows = [["broker", "records_per_s", "quiet_p99_ms", "busy_p99_ms", "busy_to_quiet", "low", "high", "least_backlog_left",
-             "calm_quiet_runs", "their_p99_ms", "calm_busy_runs", "their_p99_ms"]]
+    rows = [
+        [
+            "broker",
+            "records_per_s",
+            "quiet_p99_ms",
+            "busy_p99_ms",
+            "busy_to_quiet",
+            "low",
+            "high",
+            "least_backlog_left",
+            "calm_quiet_runs",
+            "their_p99_ms",
+            "calm_busy_runs",
+            "their_p99_ms",
+        ]
+    ]
     for broker in brokers:
         ways, calm = [f"{broker.name}-quiet", f"{broker.name}-busy"], []
         for way in ways:
             found = [run.p99_ms for run in runs if run.name == way and run.stolen <= CALM]
             calm += [len(found), round(statistics.median(found), 2) if found else ""]
-        rows.append([broker.name, round(rate), *(round(results.median("maintenance", way, "p99_ms"), 2) for way in ways),
-                     *ratio(results, "maintenance", "p99_ms", *reversed(ways)),
-                     min(run.backlog_left for run in runs if run.name in ways), *calm])
+        rows.append(
+            [
+                broker.name,
+                round(rate),
+                *(round(results.median("maintenance", way, "p99_ms"), 2) for way in ways),
+                *ratio(results, "maintenance", "p99_ms", *reversed(ways)),
+                min(run.backlog_left for run in runs if run.name in ways),
+                *calm,
+            ]
+        )
     save_table("maintenance", rows)
 
 
@@ -216,12 +264,18 @@ def max_records_per_s(broker):
 
 
 def maintenance_round(results, broker, number, rate, traces):
-    """Runs once without and once with maintenance. If over half of the backlog remains, the cleaner was busy throughout."""
+    """Runs without and then with maintenance. If over half of the backlog remains, the cleaner was always busy."""
     run = f"{PRODUCE['large']} --rate {rate:.0f} --arrival poisson --duration {2 * SECONDS} --warmup {WARMUP}"
     short = "--topic-config retention.bytes=33554432 --topic-config segment.bytes=16777216"
     client, backlog, topics = wire.Client(broker.port), f"backlog-{number}", []
     # Use small logs, so that a run covers complete compaction passes and not just the first key scan.
-    fill(broker, backlog, GB / 10, f"--create 48 --keys {KEYS // 100} --topic-config segment.bytes=8388608", record_bytes=100)
+    fill(
+        broker,
+        backlog,
+        GB / 10,
+        f"--create 48 --keys {KEYS // 100} --topic-config segment.bytes=8388608",
+        record_bytes=100,
+    )
     size, runs, trace = stored(broker, backlog), [], bench.DATA / "trace"
     for way, more in [("quiet", ""), ("busy", short)]:
         name = f"{broker.name}-{way}"
@@ -240,7 +294,15 @@ def maintenance_round(results, broker, number, rate, traces):
         began = {}
         reports, others = bench.attempt(start)
         stolen = (stolen_seconds() - began["stolen"]) / (time.monotonic() - began["at"])
-        runs.append(Run(name, number, reports[0]["latency"]["p99_ms"], round(stolen, 3), round(stored(broker, backlog) / size, 2)))
+        runs.append(
+            Run(
+                name,
+                number,
+                reports[0]["latency"]["p99_ms"],
+                round(stolen, 3),
+                round(stored(broker, backlog) / size, 2),
+            )
+        )
         if "trace" in began and began["trace"].wait() == 0:
             traces += [[name, number, *row] for row in kernel_trace.waits(trace)]
         results.add("maintenance", name, number, "produce", reports[0], round(others, 2))
@@ -276,7 +338,17 @@ def compaction():
                     busy, lately = time.monotonic(), Meter(broker)
                 if now != size:
                     size, used, changed = now, meter.since(), time.monotonic()
-            rows.append([broker.name, GB, KEYS, round(size / 1e9, 2), round(changed - begun, 1), *used, meter.resident(maximum=True)])
+            rows.append(
+                [
+                    broker.name,
+                    GB,
+                    KEYS,
+                    round(size / 1e9, 2),
+                    round(changed - begun, 1),
+                    *used,
+                    meter.resident(maximum=True),
+                ]
+            )
         finally:
             broker.stop()
     save_table("compaction", rows)

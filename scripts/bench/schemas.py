@@ -72,7 +72,9 @@ def lookup():
     with bench.running([node]):
         registry = Registry(node)
         keys = [divmod(number, VERSIONS_PER_SUBJECT) for number in range(SCHEMAS)]
-        ids, registrations = zip(*(registry.register(f"events-{key[0]}-value", generate(*key)) for key in keys), strict=True)
+        ids, registrations = zip(
+            *(registry.register(f"events-{key[0]}-value", generate(*key)) for key in keys), strict=True
+        )
         assert len(set(ids)) == SCHEMAS, "different schemas have the same id"
         node.kill()
         node.launch()

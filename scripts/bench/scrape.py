@@ -28,7 +28,7 @@ def total(text, name):
 
 
 def populate(admin):
-    """Creates the topics with one record in each partition 0. Each group commits offset 0 in all partitions of one topic."""
+    """Creates the topics with one record in each partition 0. Each group commits offset 0 for one whole topic."""
     for first in range(0, TOPICS, 50):
         topics = [NewTopic(f"topic-{number}", PARTITIONS, 1) for number in range(first, min(first + 50, TOPICS))]
         for created in admin.create_topics(topics, operation_timeout=60).values():
@@ -41,7 +41,9 @@ def populate(admin):
         commits = {}
         for number in range(first, min(first + 50, GROUPS)):
             offsets = [TopicPartition(f"topic-{number % TOPICS}", partition, 0) for partition in range(PARTITIONS)]
-            commits.update(admin.alter_consumer_group_offsets([ConsumerGroupTopicPartitions(f"group-{number}", offsets)]))
+            commits.update(
+                admin.alter_consumer_group_offsets([ConsumerGroupTopicPartitions(f"group-{number}", offsets)])
+            )
         for commit in commits.values():
             assert not any(offset.error for offset in commit.result().topic_partitions)
 
@@ -77,9 +79,13 @@ def run(broker):
     longest = measure("default")
     names = ["metrics.partitions.enable", "metrics.kafka.exporter.enable"]
     entries = [ConfigEntry(name, "true", incremental_operation=AlterConfigOpType.SET) for name in names]
-    for altered in admin.incremental_alter_configs([ConfigResource("broker", "0", incremental_configs=entries)]).values():
+    for altered in admin.incremental_alter_configs(
+        [ConfigResource("broker", "0", incremental_configs=entries)]
+    ).values():
         altered.result()
-    wait_for_metrics("the offsets of all partitions", lambda text: total(text, "corelog_partition_end_offset") >= TOPICS)
+    wait_for_metrics(
+        "the offsets of all partitions", lambda text: total(text, "corelog_partition_end_offset") >= TOPICS
+    )
     if max(longest, measure("all families")) >= MAX_SECONDS:
         sys.exit(f"a scrape took {MAX_SECONDS} s or more")
 

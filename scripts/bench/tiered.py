@@ -27,7 +27,13 @@ SUMMARY = [["measurement", "value", "baseline", "ratio", "target"]]
 @contextlib.contextmanager
 def running_minio():
     (DATA / "s3/bucket").mkdir(parents=True, exist_ok=True)
-    variables = {"MINIO_UPDATE": "off", "MINIO_BROWSER": "off", "MINIO_CI_CD": "on", "MINIO_ROOT_USER": USER, "MINIO_ROOT_PASSWORD": SECRET}
+    variables = {
+        "MINIO_UPDATE": "off",
+        "MINIO_BROWSER": "off",
+        "MINIO_CI_CD": "on",
+        "MINIO_ROOT_USER": USER,
+        "MINIO_ROOT_PASSWORD": SECRET,
+    }
     command = ["minio", "server", DATA / "s3", "--address", f"127.0.0.1:{PORT}"]
     try:
         with Broker(command, DATA / "minio.log", env=os.environ | variables) as minio:
@@ -52,23 +58,52 @@ def run(broker, command, topic, options, tag):
 
 
 def write(broker, topic, gigabytes, options):
-    run(broker, "produce", topic, f"--record-bytes 1024 --replication-factor 1 --records {gigabytes * 1e9 / 1024:.0f} {options}", f"write-{topic}")
+    run(
+        broker,
+        "produce",
+        topic,
+        f"--record-bytes 1024 --replication-factor 1 --records {gigabytes * 1e9 / 1024:.0f} {options}",
+        f"write-{topic}",
+    )
 
 
 def wait_for_eviction(broker, max_local_bytes):
     def is_evicted():
         words = [binaries.BROKER, "remote", "status", "--json", "-b", f"127.0.0.1:{broker.port}"]
         partitions = json.loads(subprocess.run(words, capture_output=True).stdout)["partitions"]
-        return all(it["lag_bytes"] == 0 and it["local_bytes"] <= max_local_bytes for it in partitions if it["topic"] == TOPIC)
+        return all(
+            it["lag_bytes"] == 0 and it["local_bytes"] <= max_local_bytes for it in partitions if it["topic"] == TOPIC
+        )
     wait_until("the upload", is_evicted)
 
 
 def download():
     """Downloads every part with four connections, and returns MB/s."""
     bucket = DATA / "s3/bucket"
-    urls = "".join(f"url=http://127.0.0.1:{PORT}/bucket/{part.relative_to(bucket)}\noutput=/dev/null\n" for part in bucket.glob("topics/*/*/*.log.*"))
-    words = ["curl", "-sfZ", "--no-progress-meter", "--parallel-max", "4", "--parallel-immediate", "--noproxy", "*", "--aws-sigv4", "aws:amz:us-east-1:s3", "--user",
-             f"{USER}:{SECRET}", "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD", "-w", "%{size_download}\n", "-K", "-"]
+    urls = "".join(
+        f"url=http://127.0.0.1:{PORT}/bucket/{part.relative_to(bucket)}\noutput=/dev/null\n"
+        for part in bucket.glob("topics/*/*/*.log.*")
+    )
+    words = [
+        "curl",
+        "-sfZ",
+        "--no-progress-meter",
+        "--parallel-max",
+        "4",
+        "--parallel-immediate",
+        "--noproxy",
+        "*",
+        "--aws-sigv4",
+        "aws:amz:us-east-1:s3",
+        "--user",
+        f"{USER}:{SECRET}",
+        "-H",
+        "x-amz-content-sha256: UNSIGNED-PAYLOAD",
+        "-w",
+        "%{size_download}\n",
+        "-K",
+        "-",
+    ]
     began = time.monotonic()
     sizes = subprocess.run(words, input=urls, capture_output=True, text=True, check=True).stdout.split()
     return sum(map(int, sizes)) / 1e6 / (time.monotonic() - began)
@@ -90,10 +125,18 @@ def read(results, broker, minio):
         server_cpu.append(((cpu_seconds(minio) - between) / GB, (between - began) / GB))
     compare("read, MB/s", consumed, downloaded, ">= 0.7")
     compare("read, MinIO's CPU-s per GB", *zip(*server_cpu, strict=True), "")
-    compare("peak resident memory, MiB", [counters.fields(f"/proc/{broker.process.pid}/status")["VmHWM"] / 1024], [256], "<= 1")
+    compare(
+        "peak resident memory, MiB",
+        [counters.fields(f"/proc/{broker.process.pid}/status")["VmHWM"] / 1024],
+        [256],
+        "<= 1",
+    )
     if os.environ.get("PROFILE"):
         started, data = bench.loadgen(broker, "consume", TOPIC, "--until-end", "profiled"), DATA / "perf.data"
-        subprocess.run(["perf", "record", "-q", "-F", "999", "-p", str(broker.process.pid), "-o", data, "--", "sleep", "3"], check=True)
+        subprocess.run(
+            ["perf", "record", "-q", "-F", "999", "-p", str(broker.process.pid), "-o", data, "--", "sleep", "3"],
+            check=True,
+        )
         bench.finish(started)
         words = ["perf", "report", "-i", data, "--stdio", "-q", "-s", "comm,symbol", "--percent-limit", "0.7"]
         lines = subprocess.run(words, capture_output=True, text=True, check=True).stdout.splitlines()
@@ -103,7 +146,12 @@ def read(results, broker, minio):
 def interference(results, broker, minio):
     """The measured producer writes to a tiered topic, so its own uploads are part of every run but the outage."""
     limit = {"Name": "remote.log.manager.fetch.max.bytes.per.second", "ConfigOperation": 0, "Value": "50000000"}
-    request(broker, "IncrementalAlterConfigs", 0, {"Resources": [{"ResourceType": 4, "ResourceName": "", "Configs": [limit]}], "ValidateOnly": False})
+    request(
+        broker,
+        "IncrementalAlterConfigs",
+        0,
+        {"Resources": [{"ResourceType": 4, "ResourceName": "", "Configs": [limit]}], "ValidateOnly": False},
+    )
     load = f"{PRODUCE['large']} --replication-factor 1 {TIERED}1"
     rate = run(broker, "produce", "live", f"{load} --warmup 1 --duration 2", "saturated")["records_per_s"] / 2
     broker.delete("live")
@@ -115,7 +163,14 @@ def interference(results, broker, minio):
             if case == "outage":
                 minio.send_signal(signal.SIGSTOP)
             options = f"{load} --rate {rate:.0f} --arrival poisson --warmup 1 --duration {SECONDS}"
-            results.add("interference", broker.name, number, case, bench.finish(bench.loadgen(broker, "produce", topic, options, topic)), None)
+            results.add(
+                "interference",
+                broker.name,
+                number,
+                case,
+                bench.finish(bench.loadgen(broker, "produce", topic, options, topic)),
+                None,
+            )
             minio.send_signal(signal.SIGCONT)
             if reader:
                 results.add("interference", broker.name, number, "limited", bench.finish(reader), None)
@@ -135,7 +190,12 @@ def join():
         for replicas in [leader], [leader, leader % 3 + 1]:
             bench.wait_for_quiet()
             began, parts = time.monotonic(), [{"PartitionIndex": 0, "Replicas": replicas}]
-            request(cluster, "AlterPartitionReassignments", 0, {"TimeoutMs": 60_000, "Topics": [{"Name": topic, "Partitions": parts}]})
+            request(
+                cluster,
+                "AlterPartitionReassignments",
+                0,
+                {"TimeoutMs": 60_000, "Topics": [{"Name": topic, "Partitions": parts}]},
+            )
             wait_until("the reassignment", lambda: len(partition()["IsrNodes"]) == len(replicas))
         return time.monotonic() - began
 
@@ -143,7 +203,11 @@ def join():
         write(cluster, "local", JOIN_GB, f"--create 1 {SEGMENTS}")
         write(cluster, TOPIC, JOIN_GB, f"--create 1 {TIERED}{local_bytes:.0f}")
         wait_for_eviction(cluster, local_bytes + (32 << 20))
-        compare("new replica in sync, s", *zip(*[(join_seconds(TOPIC), join_seconds("local")) for _ in range(ROUNDS)], strict=True), "<= 0.2")
+        compare(
+            "new replica in sync, s",
+            *zip(*[(join_seconds(TOPIC), join_seconds("local")) for _ in range(ROUNDS)], strict=True),
+            "<= 0.2",
+        )
 
 
 def compare(name, values, baselines, target):

@@ -2,7 +2,8 @@
 """Measures the memory and load time of idle transactional ids, as Flink's exactly-once sink leaves them.
 
 Starts three nodes with --memory 512MiB each, and one coordinator for all ids. Registers the ids, kills that
-coordinator, and later restarts all nodes. After each step, a sample of the ids must still fence their previous producers.
+coordinator, and later restarts all nodes. After each step, a sample of the ids must still fence their previous
+producers.
 
 Usage: [BROKER=path] scripts/bench/transactional_ids.py [IDS]   (the release-lto build, 500000)
 """

@@ -27,7 +27,9 @@ class Load:
         self.sent, self.consumed = [0] * PARTITIONS, [0] * PARTITIONS
         self.errors, self.max_latency = [], 0.0
         self.stop_producing, self.stop_consuming = threading.Event(), threading.Event()
-        self.threads = [threading.Thread(target=self.guard, args=[it], daemon=True) for it in (self.produce, self.consume)]
+        self.threads = [
+            threading.Thread(target=self.guard, args=[it], daemon=True) for it in (self.produce, self.consume)
+        ]
         for thread in self.threads:
             thread.start()
 
@@ -84,4 +86,7 @@ class Load:
         require(not self.errors, f"{len(self.errors)} client errors, first: {self.errors[:3]}")
         require(again == self.consumed == self.sent, f"sent {self.sent}, consumed {self.consumed}, stored {again}")
         require(sum(self.sent) > RECORDS_PER_SECOND, "the producer made no progress")
-        print(f"  {sum(self.sent)} records, no error, none lost; the slowest acknowledgement took {self.max_latency:.1f} s")
+        print(
+            f"  {sum(self.sent)} records, no error, none lost; "
+            f"the slowest acknowledgement took {self.max_latency:.1f} s"
+        )

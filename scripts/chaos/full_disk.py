@@ -126,7 +126,13 @@ def retention():
 
 
 def main():
-    steps = {"fill": lambda: (fill(), verify()), "kill": kill, "verify": verify, "deletion": deletion, "retention": retention}
+    steps = {
+        "fill": lambda: (fill(), verify()),
+        "kill": kill,
+        "verify": verify,
+        "deletion": deletion,
+        "retention": retention,
+    }
     steps[sys.argv[3]]()
     state.write_text(json.dumps(acknowledged))
 

@@ -126,7 +126,9 @@ class Producers:
         self.fatal, self.last_ack = [], time.monotonic()
         self.stop = threading.Event()
         self.failure = None
-        self.threads = [threading.Thread(target=self._run, args=(p, random.Random(seed * 1000 + p))) for p in range(count)]
+        self.threads = [
+            threading.Thread(target=self._run, args=(p, random.Random(seed * 1000 + p))) for p in range(count)
+        ]
 
     def _open(self, number, fatal):
         from confluent_kafka import Producer
@@ -345,7 +347,8 @@ def run(options):
     found["fatal"] = producers.fatal
     unknown = sum(producers.sent.values()) - len(producers.acked)
     print(
-        f"{kills} kills ({early} while starting), {sum(producers.sent.values())} sent, {len(producers.acked)} acknowledged, "
+        f"{kills} kills ({early} while starting), {sum(producers.sent.values())} sent, "
+        f"{len(producers.acked)} acknowledged, "
         f"{unknown} unknown {dict(producers.unknown) or ''}, {len(log)} read, {len(shown)} consumed live, "
         f"{len(producers.fatal)} producers replaced"
     )
@@ -384,7 +387,9 @@ def main():
     parser.add_argument("--producers", type=int, default=5)
     parser.add_argument("--partitions", type=int, default=12)
     parser.add_argument("--rate", type=float, default=400, help="records per second per producer")
-    parser.add_argument("--up-s", type=float, default=1.0, help="longest time between the first acknowledgement and the kill")
+    parser.add_argument(
+        "--up-s", type=float, default=1.0, help="longest time between the first acknowledgement and the kill"
+    )
     parser.add_argument("--seed", type=int, default=int(time.time()))
     parser.add_argument("--work", default=None)
     parser.add_argument("--graceful", action="store_true", help="SIGTERM instead of SIGKILL")

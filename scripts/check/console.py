@@ -34,7 +34,11 @@ CLIENT = {"bootstrap.servers": f"127.0.0.1:{PORT}", "log_level": 2}
 PASSWORDS = {"admin": "Admin-Secret-1", "ada": "Ada-Secret-2"}
 # Attacks the page, a URL and a shell. The directory of the commands must stay empty.
 HOSTILE = """-<img id=injected src=x onerror="window.injected=1">'$(touch injected)'`touch injected` /../?#%41"""
-HOSTILE_VALUES = [HOSTILE, "</td><script id=injected>window.injected=1</script>", "<svg id=injected onload=window.injected=1>"]
+HOSTILE_VALUES = [
+    HOSTILE,
+    "</td><script id=injected>window.injected=1</script>",
+    "<svg id=injected onload=window.injected=1>",
+]
 # A terminal escape sequence and a right-to-left override, and the way in which the console must show them.
 HIDDEN, HIDDEN_AS_SHOWN = "a\x1b[2Jb\u202ec", r"a\u{1b}[2Jb\u{202e}c"
 ORDERS = 300
@@ -53,7 +57,9 @@ class Console:
 
     def __init__(self, browser, api, options, environment, **profile):
         self.api, self.keep, self.environment, self.errors = api, options.keep, environment, []
-        self.page = new_context(browser, options.files, color_scheme="light", timezone_id="Asia/Kolkata", **profile).new_page()
+        self.page = new_context(
+            browser, options.files, color_scheme="light", timezone_id="Asia/Kolkata", **profile
+        ).new_page()
         self.main, self.dialog = self.page.get_by_role("main"), self.page.get_by_role("dialog")
         self.page.on("console", self.on_message)
         self.page.on("pageerror", lambda error: self.errors.append(f"page error: {error}"))
@@ -76,7 +82,9 @@ class Console:
                 self.check_not_injected()
                 assert not self.errors, "errors in the browser"
             except Exception:
-                print(f"{step.__name__} failed at {self.page.url}", *self.errors, self.page.inner_text("body"), sep="\n")
+                print(
+                    f"{step.__name__} failed at {self.page.url}", *self.errors, self.page.inner_text("body"), sep="\n"
+                )
                 self.screenshot("failure")
                 raise
             print(f"ok {step.__name__} ({time.monotonic() - began:.1f} s)")
@@ -145,13 +153,26 @@ class Console:
 
     def run_command(self, dry_run=True, stdin=""):
         """Runs the last command on the page or in the dialog in a shell, and returns its output."""
-        line = self.scope().get_by_role("button", name="Copy command").last.locator("..").get_by_role("code").text_content()
+        line = (
+            self.scope()
+            .get_by_role("button", name="Copy command")
+            .last.locator("..")
+            .get_by_role("code")
+            .text_content()
+        )
         assert re.match(r"corelog |printf .* \| corelog ", line), line
         function = f'corelog() {{ "$BROKER" "${{@:1:2}}" {"--dry-run" if dry_run else ""} "${{@:3}}"; }}'
         with tempfile.TemporaryDirectory() as folder:
             environment = {**os.environ, "XDG_CONFIG_HOME": folder, **self.environment}
-            done = subprocess.run(["bash", "-c", f"{function}; {line}"], cwd=folder, env=environment, input=stdin, text=True,
-                                  capture_output=True, timeout=TIMEOUT_S)
+            done = subprocess.run(
+                ["bash", "-c", f"{function}; {line}"],
+                cwd=folder,
+                env=environment,
+                input=stdin,
+                text=True,
+                capture_output=True,
+                timeout=TIMEOUT_S,
+            )
             assert not os.listdir(folder), f"the shell has executed a part of a name in: {line}"
         # These commands exit with status 3 if they find a problem.
         is_check = line.startswith(("corelog explain", "corelog mirror status"))
@@ -162,7 +183,10 @@ class Console:
         expect(target).to_be_visible()
         for _ in range(60):
             if target.evaluate("it => it === document.activeElement"):
-                is_marked = "it => { const style = getComputedStyle(it); return style.outlineStyle + style.boxShadow !== 'nonenone' }"
+                is_marked = (
+                    "it => { const style = getComputedStyle(it); "
+                    "return style.outlineStyle + style.boxShadow !== 'nonenone' }"
+                )
                 assert target.evaluate(is_marked), f"the focus on {target} is invisible"
                 return
             self.page.keyboard.press("Tab")
@@ -179,7 +203,9 @@ class Console:
     def expect_theme(self, theme):
         expect(self.page.get_by_label(f"Switch to the {'light' if theme == 'dark' else 'dark'} theme")).to_be_attached()
         text, background = self.page.locator("body").evaluate(BRIGHTNESS)
-        assert (text - background) * (1 if theme == "dark" else -1) > 0.6, f"{theme}: text {text}, background {background}"
+        assert (text - background) * (1 if theme == "dark" else -1) > 0.6, (
+            f"{theme}: text {text}, background {background}"
+        )
 
 
 def produce(topic, records):
@@ -191,7 +217,10 @@ def produce(topic, records):
 
 
 def orders(numbers):
-    return [{"key": f"order-{number}", "value": json.dumps({"order": number, "item": f"item-{number}."})} for number in numbers]
+    return [
+        {"key": f"order-{number}", "value": json.dumps({"order": number, "item": f"item-{number}."})}
+        for number in numbers
+    ]
 
 
 def consumer_of(topic, group, client_id):
@@ -204,7 +233,9 @@ def consumer_of(topic, group, client_id):
 def consume(consumer, count):
     """Reads and commits `count` records, and returns them."""
     messages = consumer.consume(count, TIMEOUT_S)
-    assert len(messages) == count and not any(message.error() for message in messages), f"got {len(messages)} of {count} records"
+    assert len(messages) == count and not any(message.error() for message in messages), (
+        f"got {len(messages)} of {count} records"
+    )
     consumer.commit(asynchronous=False)
     return messages
 
@@ -230,7 +261,9 @@ def create_topic(ui):
     ui.start("Create topic")
     ui.button("Add config").click()
     expect(ui.dialog.get_by_label("Config name 1")).to_be_focused()
-    ui.fill({"Name": "orders", "Partitions": "3", "Replicas": "3", "Config name 1": "retention.ms", "Config value 1": "3d"})
+    ui.fill(
+        {"Name": "orders", "Partitions": "3", "Replicas": "3", "Config name 1": "retention.ms", "Config value 1": "3d"}
+    )
     assert "orders" in ui.run_command()
     ui.view_in_both_themes("create-topic")
     ui.finish("Create")
@@ -265,8 +298,12 @@ def produce_record(ui):
 
 def search_and_export(ui):
     produce("orders", orders(range(ORDERS - 3)))
-    searches = [("Value", "item-17.", ["order-17"]), ("Exact key", "order-2", ["order-2"]), ("Headers", "the console", ["first"] * 2),
-                ("Key", "order-28", ["order-28", *(f"order-28{digit}" for digit in range(10))])]
+    searches = [
+        ("Value", "item-17.", ["order-17"]),
+        ("Exact key", "order-2", ["order-2"]),
+        ("Headers", "the console", ["first"] * 2),
+        ("Key", "order-28", ["order-28", *(f"order-28{digit}" for digit in range(10))]),
+    ]
     for scope, text, keys in searches:
         ui.fill({"Search for": text})
         ui.select("In", scope)
@@ -298,7 +335,11 @@ def seek_by_local_time(ui):
     produce("hours", [{"value": f"hour {hour}", "timestamp": first_ms + hour * 3_600_000} for hour in range(9)])
     ui.open("/topics/hours/records")
     expect(ui.rows("Records")).to_have_count(9)
-    shown = ui.column("Records", "Timestamp").nth(ui.column("Records", "Value").all_text_contents().index("hour 1")).text_content()
+    shown = (
+        ui.column("Records", "Timestamp")
+        .nth(ui.column("Records", "Value").all_text_contents().index("hour 1"))
+        .text_content()
+    )
     ui.select("Start at", "Time")
     ui.fill({"Time": shown})
     ui.button("Read").click()
@@ -326,13 +367,17 @@ def lag_rises_and_falls(ui):
         expect(ui.column("Members", "Client id")).to_have_text(["billing-1"])
         produce("orders", orders(range(ORDERS, 2 * ORDERS)))
         expect(ui.stat("Lag")).to_have_text(str(ORDERS))
-        expect(ui.main.get_by_role("figure").filter(has_text="Lag in records")).to_contain_text(f"Lag in records {ORDERS}")
+        expect(ui.main.get_by_role("figure").filter(has_text="Lag in records")).to_contain_text(
+            f"Lag in records {ORDERS}"
+        )
         consume(consumer, ORDERS)
         expect(ui.stat("Lag")).to_have_text("0")
 
         ui.start("Reset offsets")
         ui.button("Preview").click()
-        expect(ui.dialog.get_by_role("region", name="Preview").get_by_role("status")).to_contain_text("running consumers")
+        expect(ui.dialog.get_by_role("region", name="Preview").get_by_role("status")).to_contain_text(
+            "running consumers"
+        )
         expect(ui.button("Apply")).to_be_disabled()
         ui.finish("Cancel")
 
@@ -358,7 +403,10 @@ def reset_offsets(ui):
 def hostile_text(ui):
     ui.api.call("POST", "/topics", {"name": "hostile", "partitions": 1, "replicas": 3})
     values = [*HOSTILE_VALUES, HIDDEN]
-    produce("hostile", [{"key": value, "value": value, "headers": [(value, value)]} for value in values] + [{"value": b"\xff\x00"}])
+    produce(
+        "hostile",
+        [{"key": value, "value": value, "headers": [(value, value)]} for value in values] + [{"value": b"\xff\x00"}],
+    )
     ui.go_to("Topics", "hostile", "Records")
     shown = [*HOSTILE_VALUES, HIDDEN_AS_SHOWN]
     expect(ui.column("Records", "Value")).to_have_text(["hex ff 00", *reversed(shown)])
@@ -558,10 +606,24 @@ def run_on_cluster(browser, options, nodes, *steps):
 
 def check_cluster(browser, options):
     run_on_cluster(
-        browser, options, 3,
-        empty_cluster, create_topic, produce_record, search_and_export, seek_by_local_time, live_tail, lag_rises_and_falls,
-        reset_offsets, hostile_text, keyboard_only, alter_and_delete_topic, every_page_in_both_themes, drain_and_undrain,
-        preview_operations, kill_node_and_explain,
+        browser,
+        options,
+        3,
+        empty_cluster,
+        create_topic,
+        produce_record,
+        search_and_export,
+        seek_by_local_time,
+        live_tail,
+        lag_rises_and_falls,
+        reset_offsets,
+        hostile_text,
+        keyboard_only,
+        alter_and_delete_topic,
+        every_page_in_both_themes,
+        drain_and_undrain,
+        preview_operations,
+        kill_node_and_explain,
     )
 
 
@@ -592,12 +654,16 @@ def cancel_decommission(ui):
 
 def decommission(ui):
     start_decommission(ui, "0")
-    expect(ui.main.get_by_role("region", name="Operations")).to_contain_text(re.compile(r"Decommission of node 3\s*Done"))
+    expect(ui.main.get_by_role("region", name="Operations")).to_contain_text(
+        re.compile(r"Decommission of node 3\s*Done")
+    )
     expect(ui.main).to_contain_text("Node 3 is not in the cluster")
     ui.view_in_both_themes("decommissioned")
     ui.go_to("Overview")
     # The page learns from failed requests that the node has left.
-    ui.errors = [it for it in ui.errors if not re.match(r"Failed to load resource: .*/(nodes/3|traffic\?node=3&.*)$", it)]
+    ui.errors = [
+        it for it in ui.errors if not re.match(r"Failed to load resource: .*/(nodes/3|traffic\?node=3&.*)$", it)
+    ]
     expect(ui.stat("Nodes up")).to_have_text("3 of 3")
     expect(ui.page.get_by_text("Cluster healthy")).to_be_visible()
     with consumer_of("large", "audit", "audit-1") as consumer:
@@ -620,7 +686,10 @@ def check_mirror(browser, options):
 
     def write_to_source():
         records = [{"partition": 0, "value": "record"}] * 5
-        wait_until("the source to accept records", lambda: source.api.call("POST", "/topics/orders/records", {"records": records}))
+        wait_until(
+            "the source to accept records",
+            lambda: source.api.call("POST", "/topics/orders/records", {"records": records}),
+        )
 
     def restart_source(change_files):
         assert source.stop() == 0, source.ending()
@@ -670,7 +739,10 @@ def check_mirror(browser, options):
         ui.main.get_by_role("link", name="orders-0").click()
         expect(ui.main.get_by_role("article").first).to_contain_text("mirror_stopped")
 
-    with tempfile.TemporaryDirectory(prefix="corelog-console-") as folder, WebBroker(*SMALL_BROKER, port=PORT + 40) as source:
+    with (
+        tempfile.TemporaryDirectory(prefix="corelog-console-") as folder,
+        WebBroker(*SMALL_BROKER, port=PORT + 40) as source,
+    ):
         data = Path(source.folder.name, "data")
         earlier = data.with_name("earlier")
         Path(folder, "backup.properties").write_text(f"bootstrap.servers=127.0.0.1:{source.port}\n")
@@ -766,8 +838,13 @@ def hostile_subject(ui):
 
 def check_schemas(browser, options):
     with WebBroker(*SMALL_BROKER) as broker:
-        environment = {"CORELOG_BOOTSTRAP": CLIENT["bootstrap.servers"], "CORELOG_SCHEMA_REGISTRY_URL": f"{broker.api.origin}/registry"}
-        Console(browser, broker.api, options, environment).run(register_schemas, compare_versions, find_decoded_record, hostile_subject)
+        environment = {
+            "CORELOG_BOOTSTRAP": CLIENT["bootstrap.servers"],
+            "CORELOG_SCHEMA_REGISTRY_URL": f"{broker.api.origin}/registry",
+        }
+        Console(browser, broker.api, options, environment).run(
+            register_schemas, compare_versions, find_decoded_record, hostile_subject
+        )
         broker.check_alive()
 
 
@@ -794,7 +871,9 @@ def wrong_password(ui):
 def manage_users(ui):
     log_in(ui, "admin")
     expect(ui.column("Users", "User")).to_have_text(["admin"])
-    assert ui.page.evaluate("document.cookie") == "" and ui.page.context.cookies(), "a script can read the session cookie"
+    assert ui.page.evaluate("document.cookie") == "" and ui.page.context.cookies(), (
+        "a script can read the session cookie"
+    )
     ui.page.reload()
     for name, password in ("ada", PASSWORDS["ada"]), ("temporary", "Temporary-Secret-3"):
         ui.start("Create user")
@@ -860,7 +939,9 @@ def check_password(browser, options):
         client.write_text("security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\n"
                           f'sasl.jaas.config=ScramLoginModule required username="admin" password="{password}";\n')
         flags = [*SMALL_BROKER, "--scram-users", users]
-        flags += [f"--set={it}" for it in (AUTHORIZER, "super.users=User:admin", "sasl.enabled.mechanisms=SCRAM-SHA-256")]
+        flags += [
+            f"--set={it}" for it in (AUTHORIZER, "super.users=User:admin", "sasl.enabled.mechanisms=SCRAM-SHA-256")
+        ]
         with WebBroker(*flags, port=port, protocol="SASL_PLAINTEXT") as broker:
             admin = Api(broker.api.port, f"admin:{password}")
             wait_until("the first user", lambda: admin.get("/users")["items"])
@@ -919,18 +1000,29 @@ def certificate_login(ui):
 
 def check_certificate(browser, options):
     with tempfile.TemporaryDirectory(prefix="corelog-console-") as folder:
-        subprocess.run([BROKER, "cert", folder, "--node", "127.0.0.1", "--client", "ada"], check=True, capture_output=True)
+        subprocess.run(
+            [BROKER, "cert", folder, "--node", "127.0.0.1", "--client", "ada"], check=True, capture_output=True
+        )
         flags = ["--tls-cert", f"{folder}/node-127.0.0.1.pem", "--tls-ca", f"{folder}/ca.pem"]
         with WebBroker(*SMALL_BROKER, *flags, port=PORT + 40, protocol="SSL") as broker:
             api, file = Api(broker.api.port, scheme="https"), f"{folder}/client-ada.pem"
             certificates = [{"origin": api.origin, "certPath": file, "keyPath": file}]
             Console(browser, api, options, {}, ignore_https_errors=True).run(certificate_is_missing)
-            Console(browser, api, options, {}, ignore_https_errors=True, client_certificates=certificates).run(certificate_login)
+            Console(browser, api, options, {}, ignore_https_errors=True, client_certificates=certificates).run(
+                certificate_login
+            )
 
 
 def main():
-    parts = {"cluster": check_cluster, "decommission": check_decommission, "mirror": check_mirror, "schemas": check_schemas,
-             "password": check_password, "token": check_token, "certificate": check_certificate}
+    parts = {
+        "cluster": check_cluster,
+        "decommission": check_decommission,
+        "mirror": check_mirror,
+        "schemas": check_schemas,
+        "password": check_password,
+        "token": check_token,
+        "certificate": check_certificate,
+    }
     parser = argparse.ArgumentParser(prog="console.sh")
     parser.add_argument("parts", nargs="*", metavar="PART", help=f"{', '.join(parts)} (all)")
     parser.add_argument("--keep", type=Path, metavar="DIR")

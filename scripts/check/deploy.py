@@ -73,8 +73,12 @@ class Topic:
         self.count, self.kcat = 0, ["kcat", "-b", address, "-t", "numbers"]
         if certificates:
             key = certificates / "client-admin.pem"
-            for setting in ("security.protocol=SSL", f"ssl.ca.location={certificates}/ca.pem", f"ssl.key.location={key}",
-                            f"ssl.certificate.location={key}"):
+            for setting in (
+                "security.protocol=SSL",
+                f"ssl.ca.location={certificates}/ca.pem",
+                f"ssl.key.location={key}",
+                f"ssl.certificate.location={key}",
+            ):
                 self.kcat += ["-X", setting]
 
     def produce(self):
@@ -148,7 +152,9 @@ def freeze_thread(name):
     """Stops one thread of the only broker, as a hung core would be, until the process is killed."""
     ptrace_seize, ptrace_interrupt, wait_all = 0x4206, 0x4207, 0x40000000
     # The kernel's io_uring workers can have the same name, and are started later.
-    thread = min(int(it.parent.name) for it in Path("/proc").glob("[0-9]*/task/*/comm") if it.read_text().strip() == name)
+    thread = min(
+        int(it.parent.name) for it in Path("/proc").glob("[0-9]*/task/*/comm") if it.read_text().strip() == name
+    )
     libc = ctypes.CDLL(None)
     assert libc.ptrace(ptrace_seize, thread, None, None) == 0 and libc.ptrace(ptrace_interrupt, thread, None, None) == 0
     while os.WIFSTOPPED(os.waitpid(thread, wait_all)[1]):
@@ -194,7 +200,10 @@ def check_deb():
         topic.produce()
         topic.verify()
         assert shell(f"stat -c %U /proc/{pid}") == "corelog"
-        assert shell("stat -c %U:%G:%a /var/lib/corelog /etc/corelog").split() == ["corelog:corelog:700", "root:corelog:750"]
+        assert shell("stat -c %U:%G:%a /var/lib/corelog /etc/corelog").split() == [
+            "corelog:corelog:700",
+            "root:corelog:750",
+        ]
         passed("the shipped configuration serves clients as the user corelog")
 
         config.write_text(shipped + 'log_level = "warn"\n')
@@ -328,7 +337,14 @@ class Container:
         Container.all.append(self)
         run("ip", "netns", "add", name)
         run("ip", "link", "add", link, "up", "master", "bridge0", "type", "veth", "peer", "eth0", "netns", name)
-        run("ip", "-n", name, "-batch", "-", input=f"addr add {self.address}/24 dev eth0\nlink set eth0 up\nlink set lo up\n")
+        run(
+            "ip",
+            "-n",
+            name,
+            "-batch",
+            "-",
+            input=f"addr add {self.address}/24 dev eth0\nlink set eth0 up\nlink set lo up\n",
+        )
         with open(WORK / "hosts", "a") as hosts:
             print(self.address, name, *aliases, file=hosts)
 
@@ -870,7 +886,9 @@ def check_kubernetes():
     context = ssl.create_default_context(cadata=secret[tls["ca"]["secret"]["key"]])
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     token = secret[endpoint["authorization"]["credentials"]["key"]]
-    assert "corelog_ready 1" in get(url, context, {"Authorization": f"Bearer {token}"})[1] and get(url, context)[0] == 401
+    assert (
+        "corelog_ready 1" in get(url, context, {"Authorization": f"Bearer {token}"})[1] and get(url, context)[0] == 401
+    )
     passed("the settings of the PodMonitor can read the metrics, which need the token")
 
     for loses_volume in (False, True):
@@ -882,7 +900,10 @@ def check_kubernetes():
             topic.produce()
             release.start(node)
         topic.verify()
-        passed(f"a rolling restart {'onto empty volumes ' * loses_volume}that waits for the readiness probe loses no record")
+        passed(
+            f"a rolling restart {'onto empty volumes ' * loses_volume}that "
+            "waits for the readiness probe loses no record"
+        )
     release.stop()
     passed("every line of output is JSON")
 
@@ -922,7 +943,12 @@ def main():
     (WORK / "hosts").chmod(0o644)
     run("mount", "--bind", WORK / "hosts", "/etc/hosts")
     run("mount", "-t", "tmpfs", "tmpfs", "/run")
-    run("ip", "-batch", "-", input=f"link set lo up\nlink add bridge0 up type bridge\naddr add {SUBNET}.1/24 dev bridge0\n")
+    run(
+        "ip",
+        "-batch",
+        "-",
+        input=f"link set lo up\nlink add bridge0 up type bridge\naddr add {SUBNET}.1/24 dev bridge0\n",
+    )
     failed = []
     for name in selected:
         print(name, flush=True)

@@ -30,10 +30,12 @@ finished = threading.Event()
 
 
 def objections(subject, allowed=()):
-    """Returns the faults and the destructive commands in the explanation of `subject`, and the causes of all findings."""
+    """Returns the faults and the destructive commands in the explanation of `subject`, and all findings' causes."""
     findings = json.loads(cluster.run(f"explain {subject} --json", statuses=(0, UNHEALTHY)))["findings"]
     is_fault = lambda it: it["severity"] != "notice" and it["cause"] not in allowed
-    return [it for it in findings if is_fault(it) or DESTRUCTIVE.search(json.dumps(it))], {it["cause"] for it in findings}
+    return [it for it in findings if is_fault(it) or DESTRUCTIVE.search(json.dumps(it))], {
+        it["cause"] for it in findings
+    }
 
 
 def expect_no_fault(situation, subject="", allowed=()):
@@ -96,10 +98,18 @@ SITUATIONS = {
     "backlog": ("a backlog, read one partition at a time", 120_000, [lambda it: consume(it, 0.004)]),
     "rare": ("a slow consumer that commits rarely", 600, [trickle, lambda it: consume(it, 0.05, **RARELY)]),
     "rebalance": ("a member that joins and leaves", 0, [trickle, consume, rejoin]),
-    "modern": ("a backlog with the consumer protocol", 120_000, [lambda it: consume(it, 0.004, group_protocol="consumer")]),
+    "modern": (
+        "a backlog with the consumer protocol",
+        120_000,
+        [lambda it: consume(it, 0.004, group_protocol="consumer")],
+    ),
     "idle-txn": ("an idle transactional topic", 0, [lambda it: transact(it, False), consume]),
     "open-txn": ("a producer that commits rarely", 0, [lambda it: transact(it, True), consume]),
-    "assigned": ("a consumer that assigns its partitions", 0, [trickle, lambda it: consume(it, is_member=False, **RARELY)]),
+    "assigned": (
+        "a consumer that assigns its partitions",
+        0,
+        [trickle, lambda it: consume(it, is_member=False, **RARELY)],
+    ),
     "stopped": ("an application that is being redeployed", 600, []),
     "latest": ("a new group at the end of an old topic", 600, [lambda it: consume(it, auto_offset_reset="latest")]),
 }

@@ -20,14 +20,32 @@ CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,re
 SLOW_PARTITION_COUNTS = range(17, 100_000)
 
 MAX_INT32, MAX_INT64 = 2**31 - 1, 2**63 - 1
-POSITIONS = ["earliest", "latest", "0", "3", "-2", "+2", "-15m", "2026-03-01T12:00:00Z", "9999-12-31T23:59:59Z", "@0", "-99999999999d"]
+POSITIONS = [
+    "earliest",
+    "latest",
+    "0",
+    "3",
+    "-2",
+    "+2",
+    "-15m",
+    "2026-03-01T12:00:00Z",
+    "9999-12-31T23:59:59Z",
+    "@0",
+    "-99999999999d",
+]
 POSITIONS += [f"{sign}{MAX_INT64}" for sign in ("", "-", "+", "@")]
 # Random text is almost never valid in these parameters, so most requests take their values from here.
 DICTIONARIES = {
     ("path.topic", "query.topic", "body.changes[*].topic"): ["orders"] * 4 + ["__consumer_offsets"],
     ("path.group",): ["billing"],
     ("path.node", "query.node"): [1],
-    ("path.operation", "body.changes[*].partition", "body.records[*].partition", "body.replicas", "body.partitions"): [0, 1, 1, 2, 5],
+    ("path.operation", "body.changes[*].partition", "body.records[*].partition", "body.replicas", "body.partitions"): [
+        0,
+        1,
+        1,
+        2,
+        5,
+    ],
     ("body.changes[*].old", "body.changes[*].new"): [0],
     ("query.from", "query.until", "query.to"): POSITIONS,
     ("query.partitions",): ["0", "2,1", "0,0", "3", "-1", str(MAX_INT32)],
@@ -41,16 +59,22 @@ DICTIONARIES = {
 # Valid requests for the operations at which generated ones rarely succeed.
 VALID_REQUESTS = {
     "POST /api/v1/topics": {"body": {"name": "example", "partitions": 2, "configs": {"retention.ms": "7d"}}},
-    "POST /api/v1/acls": {"body": {"acls": [{"principal": "User:ada", "resource_type": "cluster", "operation": "describe"}]}},
+    "POST /api/v1/acls": {
+        "body": {"acls": [{"principal": "User:ada", "resource_type": "cluster", "operation": "describe"}]}
+    },
     "GET /api/v1/explain": {"query": {"topic": "orders"}},
     "GET /api/v1/topics/{topic}/records": {"path_parameters": {"topic": "orders"}},
-    "GET /api/v1/topics/{topic}/records/stream": {"path_parameters": {"topic": "orders"}, "query": {"from": "earliest"}},
+    "GET /api/v1/topics/{topic}/records/stream": {
+        "path_parameters": {"topic": "orders"},
+        "query": {"from": "earliest"},
+    },
     "PATCH /api/v1/groups/{group}/offsets": {
         "path_parameters": {"group": "billing"},
         "body": {"changes": [{"topic": "orders", "partition": 0, "old": 0, "new": 0}]},
     },
 }
-# The share of the operations that must succeed at least once. Some cannot, such as a login or the drain of the only node.
+# The share of the operations that must succeed at least once.
+# Some cannot, such as a login or the drain of the only node.
 MIN_SUCCEEDING_SHARE = 0.8
 
 api = Api(PORT + 2)
@@ -61,8 +85,13 @@ def seed():
     """Creates the topic and the group that the document uses as examples, unless they exist."""
     if not any(topic["name"] == "orders" for topic in api.get("/topics?search=orders")["items"]):
         api.call("POST", "/topics", {"name": "orders", "partitions": 3})
-        records = [{"key": f"key-{number}", "value": "text", "headers": [{"key": "name", "value": None}]} for number in range(9)]
-        api.call("POST", "/topics/orders/records", {"records": [*records, {"value": {"base64": "/wA="}}, {"value": None}]})
+        records = [
+            {"key": f"key-{number}", "value": "text", "headers": [{"key": "name", "value": None}]}
+            for number in range(9)
+        ]
+        api.call(
+            "POST", "/topics/orders/records", {"records": [*records, {"value": {"base64": "/wA="}}, {"value": None}]}
+        )
     api.call("PATCH", "/groups/billing/offsets", api.get("/groups/billing/offsets/preview?topic=orders&to=earliest"))
     return True
 
@@ -72,21 +101,35 @@ def configuration():
     lines = ["[parameters]"]
     for number, parameters in enumerate(DICTIONARIES):
         lines += [f'"{parameter}" = {{ dictionary = "d{number}", probability = 0.8 }}' for parameter in parameters]
-    lines += [f"[dictionaries.d{number}]\nvalues = {json.dumps(values)}" for number, values in enumerate(DICTIONARIES.values())]
+    lines += [
+        f"[dictionaries.d{number}]\nvalues = {json.dumps(values)}"
+        for number, values in enumerate(DICTIONARIES.values())
+    ]
     return "\n".join(lines)
 
 
 def forged_cursors():
-    """Reads records at cursors that are well-formed, but that no page has returned. Random text never decodes that far."""
+    """Reads records at well-formed cursors that no page has returned. Random text never decodes that far."""
     cursor = api.get("/topics/orders/records?limit=1")["next_cursor"]
     real = json.loads(base64.urlsafe_b64decode(cursor + "=="))
     offsets, indexes = [-1, 0, 2, MAX_INT64], [-1, 0, MAX_INT32]
-    forged = [{"ranges": [[index, start, end]] * count} for index in indexes for start in offsets for end in offsets for count in (1, 2)]
-    forged += [{"ranges": [[index, 0, MAX_INT64] for index in range(3)]}, *({"ranges": [], "next_partition": it} for it in indexes)]
+    forged = [
+        {"ranges": [[index, start, end]] * count}
+        for index in indexes
+        for start in offsets
+        for end in offsets
+        for count in (1, 2)
+    ]
+    forged += [
+        {"ranges": [[index, 0, MAX_INT64] for index in range(3)]},
+        *({"ranges": [], "next_partition": it} for it in indexes),
+    ]
     for fields in forged:
         assert fields.keys() <= real.keys(), f"a cursor now has the fields {list(real)}"
         cursor = base64.urlsafe_b64encode(json.dumps(real | fields).encode()).decode().rstrip("=")
-        response = urllib3.request("GET", f"{api.origin}/api/v1/topics/orders/records?cursor={cursor}", retries=False, timeout=TIMEOUT_S)
+        response = urllib3.request(
+            "GET", f"{api.origin}/api/v1/topics/orders/records?cursor={cursor}", retries=False, timeout=TIMEOUT_S
+        )
         assert response.status < 500, f"the cursor {fields}: {response.data.decode()}"
 
 
@@ -119,15 +162,33 @@ def after_call(context, case, response):
     if case.method.upper() != case.operation.method.upper():
         return
     statuses[case.operation.label][response.status_code] += 1
-    if response.status_code == 204 and case.method.upper() == "DELETE" and {"orders", "billing"} & {*case.path_parameters.values()}:
+    if (
+        response.status_code == 204
+        and case.method.upper() == "DELETE"
+        and {"orders", "billing"} & {*case.path_parameters.values()}
+    ):
         wait_until("the deleted example", seed)
 
 
 def fuzz():
     """Returns the exit status of schemathesis."""
-    arguments = ["run", f"{api.origin}/api/v1/openapi.json", "--checks", CHECKS, "--phases", "examples,coverage,fuzzing"]
+    arguments = [
+        "run",
+        f"{api.origin}/api/v1/openapi.json",
+        "--checks",
+        CHECKS,
+        "--phases",
+        "examples,coverage,fuzzing",
+    ]
     arguments += ["--seed", os.environ.get("SEED", "1"), "--max-examples", os.environ.get("EXAMPLES", "40")]
-    arguments += ["--request-timeout", str(TIMEOUT_S), "--generation-database", "none", "--suppress-health-check", "all"]
+    arguments += [
+        "--request-timeout",
+        str(TIMEOUT_S),
+        "--generation-database",
+        "none",
+        "--suppress-health-check",
+        "all",
+    ]
     # Random credentials would end nearly every request at the login.
     arguments += ["--generation-with-security-parameters", "false", "--continue-on-failure", "--warnings", "off"]
     with tempfile.TemporaryDirectory(prefix="corelog-schemathesis-") as folder, contextlib.chdir(folder):
@@ -149,7 +210,12 @@ def main():
         broker.check_alive()
         api.call("POST", "/topics", {"name": "after-fuzzing", "partitions": 1})
         assert api.call("POST", "/topics/after-fuzzing/records", {"records": [{"value": "text"}]})["records"] == 1
-    print("responses:", ", ".join(f"{count} with {code}" for code, count in sorted(sum(statuses.values(), collections.Counter()).items())))
+    print(
+        "responses:",
+        ", ".join(
+            f"{count} with {code}" for code, count in sorted(sum(statuses.values(), collections.Counter()).items())
+        ),
+    )
     if status:
         sys.exit(status)
     rejected = sorted(label for label, counts in statuses.items() if min(counts) >= 300)

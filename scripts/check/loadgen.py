@@ -129,7 +129,11 @@ def check_security():
         assert done.returncode == 1 and done.stderr.count("\n") == 1 and message in done.stderr, done
 
     with broker(lambda data: corelog(data, flags), PORT + 11):
-        loadgen("command-config", "run --rate 0 --warmup 0 --max-bytes 1MB --command-config certs/client-app.properties", tls)
+        loadgen(
+            "command-config",
+            "run --rate 0 --warmup 0 --max-bytes 1MB --command-config certs/client-app.properties",
+            tls,
+        )
         assert_rejected(run, "--tls-cert", tls)
         loadgen("client-certificate", f"{run} --tls-cert certs/client-app.pem", tls)
         for mechanism in ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"):
@@ -225,7 +229,9 @@ def check_tuning():
     with tuned_broker("--cores " + ",".join([f"{first},{second}"] * 8)) as address:
         result = loadgen("sixteen", "run throughput --duration 3s", address)
         shards = [core for core in result["cluster"]["cores"] if core["shard"] is not None]
-        assert len(shards) == 16 and all(core["received_mb_per_s"] > 0 and core["appended_mb_per_s"] > 0 for core in shards)
+        assert len(shards) == 16 and all(
+            core["received_mb_per_s"] > 0 and core["appended_mb_per_s"] > 0 for core in shards
+        )
         narrow = loadgen("narrow", "run throughput --duration 1s --set autoSize=false", address)
         assert any("of 16 shards" in caveat for caveat in narrow["caveats"]), narrow["caveats"]
     for name, cores in {"one": f"{first}", "two": f"{first},{second}"}.items():
@@ -239,7 +245,9 @@ def check_tuning():
                       f"--set allow.everyone.if.no.acl.found=true --cores {first}") as address:
         execute(BROKER, *f"acl set --user other --cluster --operation describe -b {address}".split())
         denied = loadgen("denied", f"run {BRIEF}", address)
-        assert denied["cluster"] is None and "needs Describe on the cluster" in denied["warnings"][0], denied["warnings"]
+        assert denied["cluster"] is None and "needs Describe on the cluster" in denied["warnings"][0], denied[
+            "warnings"
+        ]
 
 
 def check_measure():

@@ -87,7 +87,9 @@ class Traffic:
             created.result()
         self.producer = Producer(CLIENT)
         self.produce()
-        self.consumer = Consumer({**CLIENT, "group.id": GROUP, "auto.offset.reset": "earliest", "enable.auto.commit": False})
+        self.consumer = Consumer(
+            {**CLIENT, "group.id": GROUP, "auto.offset.reset": "earliest", "enable.auto.commit": False}
+        )
         self.consumer.subscribe(["orders"])
         assert self.consumer.consume(10, TIMEOUT_S), "the group received no records"
         self.consumer.commit(asynchronous=False)
@@ -156,7 +158,9 @@ def check_cluster(alert_metrics):
     assert not empty, "these queries return no data:\n  " + "\n  ".join(empty)
     for address in METRICS:
         # promtool objects to the suffix of this optional name, which kafka_exporter has chosen.
-        text = get(f"http://{address}/metrics").replace(b"kafka_consumergroup_lag_sum", b"kafka_consumergroup_lag_summed")
+        text = get(f"http://{address}/metrics").replace(
+            b"kafka_consumergroup_lag_sum", b"kafka_consumergroup_lag_summed"
+        )
         run("promtool", "check", "metrics", input=text)
     groups = json.loads(get(f"http://{PROMETHEUS}/api/v1/rules"))["data"]["groups"]
     failed = [rule for group in groups for rule in group["rules"] if rule["health"] != "ok"]
@@ -176,7 +180,8 @@ def main():
         cpus = sorted(os.sched_getaffinity(0))
         os.environ.update(
             CLUSTER_DIR=str(folder / "cluster"),
-            CLUSTER_FLAGS=f"--memory 256MiB --journal 32MiB --cores {cpus[0]},{cpus[-1]} {tls} --mirror-dir {folder}/mirrors",
+            CLUSTER_FLAGS=f"--memory 256MiB --journal 32MiB --cores {cpus[0]},{cpus[-1]} {tls} "
+            f"--mirror-dir {folder}/mirrors",
             CLUSTER_SET="metrics.partitions.enable=true;metrics.kafka.exporter.enable=true;"
             "group.initial.rebalance.delay.ms=0;offsets.topic.num.partitions=3;transaction.state.log.num.partitions=3",
         )

@@ -81,7 +81,9 @@ def expect(records, start=0):
     for offset, number in sorted(records.items()):
         message = consumer.poll(TIMEOUT_S)
         assert message is not None and not message.error(), f"at offset {offset}: {message and message.error()}"
-        assert (message.offset(), message.value()) == (offset, value(number)), f"{message.offset()} in place of {offset}"
+        assert (message.offset(), message.value()) == (offset, value(number)), (
+            f"{message.offset()} in place of {offset}"
+        )
     return consumer
 
 
@@ -135,7 +137,9 @@ def main():
     expect(records).close()
     expect({offset: number for offset, number in records.items() if offset >= 100}, start=None).close()
     assert remote("verify")[0] == 0
-    passed("a restore brings back the uploaded records and the group's offset, and ends a cut transaction as it had ended")
+    passed(
+        "a restore brings back the uploaded records and the group's offset, and ends a cut transaction as it had ended"
+    )
 
     admin = AdminClient(CLIENT)
     admin.delete_topics([TOPIC])[TOPIC].result(TIMEOUT_S)

@@ -29,6 +29,8 @@ code = ctypes.create_string_buffer(b"".join(struct.pack("HBBI", *it) for it in i
 program = ctypes.create_string_buffer(struct.pack("HP", len(instructions), ctypes.addressof(code)))
 prctl = ctypes.CDLL(None, use_errno=True).prctl
 prctl.argtypes = [ctypes.c_int] + [ctypes.c_ulong] * 4
-if prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) or prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, ctypes.addressof(program), 0, 0):
+if prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) or prctl(
+    PR_SET_SECCOMP, SECCOMP_MODE_FILTER, ctypes.addressof(program), 0, 0
+):
     sys.exit(f"cannot install a seccomp filter: {os.strerror(ctypes.get_errno())}")
 os.execvp(sys.argv[1], sys.argv[1:])

@@ -54,7 +54,9 @@ class CliBroker(Broker):
             file.write_text("security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-512\n"
                             f'sasl.jaas.config=ScramLoginModule required username="app" password="{password}";')
             flags = ["-b", self.secure, "--command-config", file]
-        return subprocess.run([BROKER, *words.split(), *flags], input=input, text=True, capture_output=True, timeout=120)
+        return subprocess.run(
+            [BROKER, *words.split(), *flags], input=input, text=True, capture_output=True, timeout=120
+        )
 
     def run(self, words, **options):
         result = self.try_run(words, **options)

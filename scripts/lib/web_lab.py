@@ -32,7 +32,11 @@ class Api:
     """A client of one node's HTTP port. `login` is USER:PASSWORD."""
 
     def __init__(self, port, login=None, scheme="http"):
-        self.port, self.origin, self.headers = port, f"{scheme}://127.0.0.1:{port}", {"Content-Type": "application/json"}
+        self.port, self.origin, self.headers = (
+            port,
+            f"{scheme}://127.0.0.1:{port}",
+            {"Content-Type": "application/json"},
+        )
         if login:
             self.headers["Authorization"] = "Basic " + base64.b64encode(login.encode()).decode()
 

@@ -44,7 +44,7 @@ def record(value, offset_delta=0, key=None):
 
 
 def batch(records, producer_id=-1, epoch=-1, sequence=-1, attributes=0, count=None, last=None, timestamp=None):
-    """Builds a batch from encoded records. `count` and `last` override the header and are needed for a compressed body."""
+    """Builds a batch from encoded records. `count` and `last` override the header; a compressed body needs them."""
     body = records if isinstance(records, bytes) else b"".join(records)
     count = len(records) if count is None else count
     last = count - 1 if last is None else last

@@ -91,7 +91,9 @@ for name, flags in {
     "CBC ciphers only": ["-tls1_2", "-cipher", "ECDHE-ECDSA-AES128-SHA"],
     "no cipher": ["-tls1_2", "-cipher", "eNULL:aNULL:@SECLEVEL=0"],
 }.items():
-    attack(f"downgrade: {name}", "handshake failure|protocol version", lambda it, flags=flags: "".join(openssl(it, *flags)))
+    attack(
+        f"downgrade: {name}", "handshake failure|protocol version", lambda it, flags=flags: "".join(openssl(it, *flags))
+    )
 attack("downgrade: renegotiation", "no renegotiation", lambda it: "".join(openssl(it, "-tls1_2", printed=b"R\n")))
 
 
@@ -141,7 +143,11 @@ for name, wanted, how in [
     ("expired", "alert CERTIFICATE_EXPIRED", lambda it: {"days": (-9, -1)}),
     ("not valid yet", "alert CERTIFICATE_EXPIRED", lambda it: {"days": (1, 9)}),
     ("self-signed", "alert UNKNOWN_CA", lambda it: {"issuer": None}),
-    ("from another CA with the same name", "alert DECRYPT_ERROR", lambda it: {"issuer": Certificate(it.folder, "twin", ca=True, subject="ca")}),
+    (
+        "from another CA with the same name",
+        "alert DECRYPT_ERROR",
+        lambda it: {"issuer": Certificate(it.folder, "twin", ca=True, subject="ca")},
+    ),
     ("valid for servers only", "alert UNSUPPORTED_CERTIFICATE", lambda it: {"usage": "SERVER_AUTH"}),
     ("without its intermediate", "alert UNKNOWN_CA", lambda it: {**chain_of(it, 1), "more": ()}),
     ("signed by a client", "alert .*", below_leaf),
@@ -152,7 +158,9 @@ for name, wanted, how in [
 ]:
     attack(f"certificate: {name}", wanted, lambda it, how=how: certified(it, **how(it)))
 attack("certificate: none", "alert CERTIFICATE_REQUIRED", lambda it: it.connect("SSL").end())
-attack("certificate: expired, under TLS 1.2", "alert CERTIFICATE_EXPIRED", lambda it: certified(it, TLS12, days=(-9, -1)))
+attack(
+    "certificate: expired, under TLS 1.2", "alert CERTIFICATE_EXPIRED", lambda it: certified(it, TLS12, days=(-9, -1))
+)
 
 
 @attack("certificate: expired, with a resumed session", "resumed, closed")
@@ -175,18 +183,40 @@ def _(it):
 
 # --- SASL message order
 exchange("order: control", SERVED, lambda c, it: c.plain("alice", PASSWORDS["alice"]))
-exchange("order: a token without a handshake", CLOSED, lambda c, it: c.token(b"\0alice\0" + PASSWORDS["alice"].encode()))
+exchange(
+    "order: a token without a handshake", CLOSED, lambda c, it: c.token(b"\0alice\0" + PASSWORDS["alice"].encode())
+)
 exchange("order: a change before a handshake", CLOSED, lambda c, it: c.try_create("never", 1))
-exchange("order: a change after a handshake", "34, closed", lambda c, it: c.handshake("PLAIN") or c.try_create("never", 1))
-exchange("order: a change during SCRAM", "34, closed", lambda c, it: c.scram_last("admin", "x") and c.try_create("never", 1))
+exchange(
+    "order: a change after a handshake", "34, closed", lambda c, it: c.handshake("PLAIN") or c.try_create("never", 1)
+)
+exchange(
+    "order: a change during SCRAM", "34, closed", lambda c, it: c.scram_last("admin", "x") and c.try_create("never", 1)
+)
 exchange("order: two handshakes", "34, closed", lambda c, it: c.handshake("PLAIN") or c.handshake("PLAIN"))
 exchange("order: a lowercase mechanism name", "33, closed", lambda c, it: c.handshake("plain"))
-exchange("order: a token after success", "34, served", lambda c, it: c.plain("alice", PASSWORDS["alice"]) or c.token(b"\0admin\0x"))
-exchange("order: reauthentication as another user", REJECTED, lambda c, it: c.plain("alice", PASSWORDS["alice"]) or c.plain("admin", PASSWORDS["admin"]))
-exchange("order: reauthentication with a wrong password", REJECTED, lambda c, it: c.plain("alice", PASSWORDS["alice"]) or c.plain("alice", "x"))
+exchange(
+    "order: a token after success",
+    "34, served",
+    lambda c, it: c.plain("alice", PASSWORDS["alice"]) or c.token(b"\0admin\0x"),
+)
+exchange(
+    "order: reauthentication as another user",
+    REJECTED,
+    lambda c, it: c.plain("alice", PASSWORDS["alice"]) or c.plain("admin", PASSWORDS["admin"]),
+)
+exchange(
+    "order: reauthentication with a wrong password",
+    REJECTED,
+    lambda c, it: c.plain("alice", PASSWORDS["alice"]) or c.plain("alice", "x"),
+)
 exchange("order: a token of 400 kB", CLOSED, lambda c, it: c.begin("PLAIN", bytes(400_000)))
 exchange("order: a frame of 100 MiB", CLOSED, lambda c, it: c.raw(struct.pack(">i", 100 << 20)).end())
-exchange("order: a request instead of a bare token", CLOSED, lambda c, it: c.handshake("PLAIN", 0) or c.try_create("never", 1))
+exchange(
+    "order: a request instead of a bare token",
+    CLOSED,
+    lambda c, it: c.handshake("PLAIN", 0) or c.try_create("never", 1),
+)
 exchange("order: silence", CLOSED, lambda c, it: c.end())
 
 
@@ -195,29 +225,51 @@ def _(it):
     client = it.connect()
     tokens = [{"AuthBytes": f"\0admin\0{password}".encode()} for password in ("Wrong-Secret-6", PASSWORDS["admin"])]
     create = {"Topics": [{"Name": "never", "NumPartitions": 1, "ReplicationFactor": 1}], "timeoutMs": 1000}
-    requests = [("SaslHandshake", 1, {"Mechanism": "PLAIN"}), *(("SaslAuthenticate", 2, token) for token in tokens), ("CreateTopics", 7, create)]
+    requests = [
+        ("SaslHandshake", 1, {"Mechanism": "PLAIN"}),
+        *(("SaslAuthenticate", 2, token) for token in tokens),
+        ("CreateTopics", 7, create),
+    ]
     outcome_of(lambda _: client.raw(b"".join(client.frame(*request) for request in requests)).end(), it)
-    return it.operator.request("Metadata", 9, {"Topics": [{"Name": "never"}], "AllowAutoTopicCreation": False})["Topics"][0]["ErrorCode"]
+    return it.operator.request("Metadata", 9, {"Topics": [{"Name": "never"}], "AllowAutoTopicCreation": False})[
+        "Topics"
+    ][0]["ErrorCode"]
 
 
 # --- passwords
 for name, token in {
-    "empty": b"", "only NULs": b"\0\0", "four fields": b"\0alice\0" + PASSWORDS["alice"].encode() + b"\0",
-    "as another user": b"admin\0alice\0" + PASSWORDS["alice"].encode(), "a password prefix": b"\0alice\0Alice",
-    "the password as the name": b"\0Wrong-Secret-6\0alice", "invalid UTF-8": b"\0\xff\xfe\0\xff", "60 000 zeros": bytes(60_000),
+    "empty": b"",
+    "only NULs": b"\0\0",
+    "four fields": b"\0alice\0" + PASSWORDS["alice"].encode() + b"\0",
+    "as another user": b"admin\0alice\0" + PASSWORDS["alice"].encode(),
+    "a password prefix": b"\0alice\0Alice",
+    "the password as the name": b"\0Wrong-Secret-6\0alice",
+    "invalid UTF-8": b"\0\xff\xfe\0\xff",
+    "60 000 zeros": bytes(60_000),
 }.items():
     exchange(f"plain: {name}", REJECTED, lambda c, it, token=token: c.begin("PLAIN", token))
 exchange("scram: control", SERVED, lambda c, it: c.scram("alice", PASSWORDS["alice"]))
 for name, first in {
-    "empty": b"", "channel binding": b"p=tls-unique,,n=alice,r=x", "client claims channel binding support": b"y,,n=alice,r=x", "no nonce": b"n,,n=alice,r=",
-    "a wrong escape": b"n,,n=al=69ce,r=x", "as another user": b"n,a=admin,n=alice,r=x", "a nonce of 60 kB": b"n,,n=alice,r=" + b"x" * 60_000,
+    "empty": b"",
+    "channel binding": b"p=tls-unique,,n=alice,r=x",
+    "client claims channel binding support": b"y,,n=alice,r=x",
+    "no nonce": b"n,,n=alice,r=",
+    "a wrong escape": b"n,,n=al=69ce,r=x",
+    "as another user": b"n,a=admin,n=alice,r=x",
+    "a nonce of 60 kB": b"n,,n=alice,r=" + b"x" * 60_000,
 }.items():
     exchange(f"scram: {name}", REJECTED, lambda c, it, first=first: c.begin("SCRAM-SHA-256", first))
 for name, change in {
-    "no proof": lambda last: last.split(b",p=")[0] + b",p=", "an overlong proof": lambda last: last[:-1] + b"AAAAA",
-    "another header": lambda last: last.replace(b"c=biws", b"c=eSws"), "the first message again": lambda last: b"n,,n=alice,r=nonce",
+    "no proof": lambda last: last.split(b",p=")[0] + b",p=",
+    "an overlong proof": lambda last: last[:-1] + b"AAAAA",
+    "another header": lambda last: last.replace(b"c=biws", b"c=eSws"),
+    "the first message again": lambda last: b"n,,n=alice,r=nonce",
 }.items():
-    exchange(f"scram: {name}", REJECTED, lambda c, it, change=change: c.token(change(c.scram_last("alice", PASSWORDS["alice"]))))
+    exchange(
+        f"scram: {name}",
+        REJECTED,
+        lambda c, it, change=change: c.token(change(c.scram_last("alice", PASSWORDS["alice"]))),
+    )
 exchange("scram: the proof of another exchange", REJECTED,
          lambda c, it: c.scram_last("alice", "x") and c.token(it.connect().scram_last("alice", PASSWORDS["alice"])))
 
@@ -227,7 +279,12 @@ def _(it):
     def seen(name):
         client = it.connect()
         last, challenge = client.scram_last(name, "x"), client.last["AuthBytes"]
-        return challenge.split(b",")[1], (len(challenge), challenge.split(b",")[2], client.token(last), client.last["ErrorMessage"])
+        return challenge.split(b",")[1], (
+            len(challenge),
+            challenge.split(b",")[2],
+            client.token(last),
+            client.last["ErrorMessage"],
+        )
     known, unknown, again = seen("alice"), seen("absent"), seen("absent")
     return "alike" if known[1] == unknown[1] and unknown == again else f"{known} {unknown} {again}"
 
@@ -246,30 +303,50 @@ def with_claims(token, other):
 
 
 for name, make in {
-    "control, RS256": lambda i: i.token(), "control, ES256": lambda i: i.token("ec"), "control, EdDSA": lambda i: i.token("ed"),
+    "control, RS256": lambda i: i.token(),
+    "control, ES256": lambda i: i.token("ec"),
+    "control, EdDSA": lambda i: i.token("ed"),
     "control, within the skew": lambda i: i.token(iat=1, exp=int(time.time()) - 5),
-    "alg none": lambda i: i.token(alg="none", sign=lambda data: b""), "alg nOnE": lambda i: i.token(alg="nOnE", sign=lambda data: b""),
+    "alg none": lambda i: i.token(alg="none", sign=lambda data: b""),
+    "alg nOnE": lambda i: i.token(alg="nOnE", sign=lambda data: b""),
     "HMAC with the public key": lambda i: i.token(alg="HS256", sign=mac(public_pem(i))),
     "HMAC with a secret in the JWKS": lambda i: i.token("shared", "HS256", sign=mac(b"k" * 32)),
-    "wrong algorithm for the key": lambda i: i.token(alg="RS512"), "a key of 1024 bits": lambda i: i.token("weak"),
-    "wrong key type": lambda i: i.token(header={"kid": "ec"}), "a signature of zeros": lambda i: i.token("ec", sign=lambda data: bytes(64)),
+    "wrong algorithm for the key": lambda i: i.token(alg="RS512"),
+    "a key of 1024 bits": lambda i: i.token("weak"),
+    "wrong key type": lambda i: i.token(header={"kid": "ec"}),
+    "a signature of zeros": lambda i: i.token("ec", sign=lambda data: bytes(64)),
     "its own key in the header": lambda i: i.token("own", header={"jwk": i.jwk("own"), "kid": None}),
     "its own keys by jku": lambda i: i.token("own", header={"jku": "http://127.0.0.1:1/"}),
     "a path as kid": lambda i: i.token(alg="HS256", header={"kid": "../../dev/null"}, sign=mac(b"")),
-    "other claims": lambda i: with_claims(i.token(), i.token(sub="admin")), "a critical extension": lambda i: i.token(header={"crit": ["b64"]}),
-    "five parts, as if encrypted": lambda i: i.token() + ".AA.AA", "a header 40 000 deep": lambda i: b64(b"[" * 40_000) + ".e30.AA",
-    "expired": lambda i: i.token(iat=1, exp=int(time.time()) - 60), "no expiry": lambda i: i.token(exp=None),
-    "expiry as a string": lambda i: i.token(exp="99999999999"), "not valid yet": lambda i: i.token(nbf=int(time.time()) + 60),
-    "another issuer": lambda i: i.token(iss="issuer.evil"), "issuers in a list": lambda i: i.token(iss=["issuer"]),
-    "another audience": lambda i: i.token(aud=["corelog2"]), "no audience": lambda i: i.token(aud=None),
-    "a subject that is admin once trimmed": lambda i: i.token(sub="admin\u00a0"), "a subject that is not a string": lambda i: i.token(sub=["admin"]),
+    "other claims": lambda i: with_claims(i.token(), i.token(sub="admin")),
+    "a critical extension": lambda i: i.token(header={"crit": ["b64"]}),
+    "five parts, as if encrypted": lambda i: i.token() + ".AA.AA",
+    "a header 40 000 deep": lambda i: b64(b"[" * 40_000) + ".e30.AA",
+    "expired": lambda i: i.token(iat=1, exp=int(time.time()) - 60),
+    "no expiry": lambda i: i.token(exp=None),
+    "expiry as a string": lambda i: i.token(exp="99999999999"),
+    "not valid yet": lambda i: i.token(nbf=int(time.time()) + 60),
+    "another issuer": lambda i: i.token(iss="issuer.evil"),
+    "issuers in a list": lambda i: i.token(iss=["issuer"]),
+    "another audience": lambda i: i.token(aud=["corelog2"]),
+    "no audience": lambda i: i.token(aud=None),
+    "a subject that is admin once trimmed": lambda i: i.token(sub="admin\u00a0"),
+    "a subject that is not a string": lambda i: i.token(sub=["admin"]),
 }.items():
     def bearer(client, it, make=make):
         SECRETS.append(make(it.issuer))
         return client.bearer(SECRETS[-1])
     exchange(f"jwt: {name}", SERVED if name.startswith("control") else REJECTED, bearer)
-exchange("jwt: a request instead of the final SASL message", "0, closed", lambda c, it: c.begin("OAUTHBEARER", b"n,,\1auth=Bearer a.b.c\1\1"))
-exchange("jwt: a request after expiry", "0, closed", lambda c, it: c.bearer(it.issuer.token(exp=time.time() + 1)) or time.sleep(1.2) or 0)
+exchange(
+    "jwt: a request instead of the final SASL message",
+    "0, closed",
+    lambda c, it: c.begin("OAUTHBEARER", b"n,,\1auth=Bearer a.b.c\1\1"),
+)
+exchange(
+    "jwt: a request after expiry",
+    "0, closed",
+    lambda c, it: c.bearer(it.issuer.token(exp=time.time() + 1)) or time.sleep(1.2) or 0,
+)
 
 
 # --- delegation tokens and authorization
@@ -287,35 +364,69 @@ def after_expiry(client, it):
 
 exchange("delegation: control", SERVED, lambda c, it: c.scram(*delegated(it)[1]))
 exchange("delegation: expired token", REJECTED, after_expiry)
-exchange("delegation: another token's HMAC", REJECTED, lambda c, it: c.scram(delegated(it)[1][0], *delegated(it)[1][1:]))
-exchange("delegation: a user password used as a token", REJECTED, lambda c, it: c.scram("admin", PASSWORDS["admin"], ",tokenauth=true"))
-exchange("delegation: creating a token while authenticated by a token", "64, served",
-         lambda c, it: c.scram(*delegated(it)[1]) or c.request("CreateDelegationToken", 3, {"Renewers": []})["ErrorCode"])
-attack("delegation: a token for a super user", "65", lambda it: delegated(it, OwnerPrincipalType="User", OwnerPrincipalName="admin")[0]["ErrorCode"])
-attack("delegation: a 3 MB token", "42",
-       lambda it: delegated(it, Renewers=[{"PrincipalType": "User", "PrincipalName": "x" * 32_000}] * 100)[0]["ErrorCode"])
+exchange(
+    "delegation: another token's HMAC", REJECTED, lambda c, it: c.scram(delegated(it)[1][0], *delegated(it)[1][1:])
+)
+exchange(
+    "delegation: a user password used as a token",
+    REJECTED,
+    lambda c, it: c.scram("admin", PASSWORDS["admin"], ",tokenauth=true"),
+)
+exchange(
+    "delegation: creating a token while authenticated by a token",
+    "64, served",
+    lambda c, it: c.scram(*delegated(it)[1]) or c.request("CreateDelegationToken", 3, {"Renewers": []})["ErrorCode"],
+)
+attack(
+    "delegation: a token for a super user",
+    "65",
+    lambda it: delegated(it, OwnerPrincipalType="User", OwnerPrincipalName="admin")[0]["ErrorCode"],
+)
+attack(
+    "delegation: a 3 MB token",
+    "42",
+    lambda it: delegated(it, Renewers=[{"PrincipalType": "User", "PrincipalName": "x" * 32_000}] * 100)[0]["ErrorCode"],
+)
 
 
 @attack("delegation: exhausting the token limit", "44, and 0 for another")
 def _(it):
-    alice, wanted = it.user("alice"), {"Renewers": [{"PrincipalType": "User", "PrincipalName": "x" * 4000}], "MaxLifetimeMs": 60_000}
+    alice, wanted = (
+        it.user("alice"),
+        {"Renewers": [{"PrincipalType": "User", "PrincipalName": "x" * 4000}], "MaxLifetimeMs": 60_000},
+    )
     while not (code := alice.request("CreateDelegationToken", 3, wanted)["ErrorCode"]):
         pass
     return f"{code}, and {it.user('admin').request('CreateDelegationToken', 3, wanted)['ErrorCode']} for another"
 
 
 def acl(topic, operation=2):
-    return {"ResourceType": 2, "ResourceName": topic, "ResourcePatternType": 3, "Principal": "User:alice", "Host": "*", "Operation": operation, "PermissionType": 3}
+    return {
+        "ResourceType": 2,
+        "ResourceName": topic,
+        "ResourcePatternType": 3,
+        "Principal": "User:alice",
+        "Host": "*",
+        "Operation": operation,
+        "PermissionType": 3,
+    }
 
 
-attack("acl: granting oneself permissions", "31", lambda it: it.user("alice").request("CreateAcls", 3, {"Creations": [acl("*")]})["Results"][0]["ErrorCode"])
+attack(
+    "acl: granting oneself permissions",
+    "31",
+    lambda it: it.user("alice").request("CreateAcls", 3, {"Creations": [acl("*")]})["Results"][0]["ErrorCode"],
+)
 
 
 @attack("acl: deleting by a topic id unknown to this node", "100, and the controller is not asked")
 def _(it):
     before = it.text("audit").count("DeleteTopics")
-    code = it.user("alice").request("DeleteTopics", 6, {"Topics": [{"Name": None, "TopicId": b"u" * 16}], "TimeoutMs": 1000})["Responses"][0]["ErrorCode"]
-    return f"{code}, and the controller is {'asked' if eventually(lambda: it.text('audit').count('DeleteTopics') > before, 0.5) else 'not asked'}"
+    code = it.user("alice").request(
+        "DeleteTopics", 6, {"Topics": [{"Name": None, "TopicId": b"u" * 16}], "TimeoutMs": 1000}
+    )["Responses"][0]["ErrorCode"]
+    is_asked = eventually(lambda: it.text("audit").count("DeleteTopics") > before, 0.5)
+    return f"{code}, and the controller is {'asked' if is_asked else 'not asked'}"
 
 
 @attack("acl: discovering the id of a hidden topic", "29, no id")
@@ -345,14 +456,39 @@ def unread(it, connections, times, name, version, body):
     return served
 
 
-attack("unauthorized: unread Produce denials", "True",
-       lambda it: unread(it, 10, 200, "Produce", 9, {"Acks": 1, "TopicData": [{"Name": "t", "PartitionData": [{"Index": n} for n in range(10_000)]}]}))
-attack("unauthorized: a regex that takes 16 s", "128",
-       lambda it: it.user("alice").request("ListTransactions", 2, {"TransactionalIdPattern": "(?i)" + "[ -\U0010ffff]" * 3000})["ErrorCode"])
-attack("unauthorized: a fetch session with 32 kB names", "0",
-       lambda it: it.user("alice").request("Fetch", 11, {"SessionEpoch": 0, "Topics": [{"Topic": "x" * 32_000, "Partitions": [{}]}]})["SessionId"])
-attack("unauthorized: a request with a million entries", CLOSED,
-       lambda it: len(it.user("alice").request("Fetch", 4, {"Topics": [{"Topic": "t", "Partitions": Repeat({}, 1_000_000)}]})))
+attack(
+    "unauthorized: unread Produce denials",
+    "True",
+    lambda it: unread(
+        it,
+        10,
+        200,
+        "Produce",
+        9,
+        {"Acks": 1, "TopicData": [{"Name": "t", "PartitionData": [{"Index": n} for n in range(10_000)]}]},
+    ),
+)
+attack(
+    "unauthorized: a regex that takes 16 s",
+    "128",
+    lambda it: it.user("alice").request(
+        "ListTransactions", 2, {"TransactionalIdPattern": "(?i)" + "[ -\U0010ffff]" * 3000}
+    )["ErrorCode"],
+)
+attack(
+    "unauthorized: a fetch session with 32 kB names",
+    "0",
+    lambda it: it.user("alice").request(
+        "Fetch", 11, {"SessionEpoch": 0, "Topics": [{"Topic": "x" * 32_000, "Partitions": [{}]}]}
+    )["SessionId"],
+)
+attack(
+    "unauthorized: a request with a million entries",
+    CLOSED,
+    lambda it: len(
+        it.user("alice").request("Fetch", 4, {"Topics": [{"Topic": "t", "Partitions": Repeat({}, 1_000_000)}]})
+    ),
+)
 
 
 @attack("unauthorized: another user's fetch session", r"\{70\}, and it continues")
@@ -360,9 +496,15 @@ def _(it):
     it.operator.create("payroll", 1)
     # Connections are assigned to cores round-robin, and each core has its own sessions.
     owner, others = it.user("admin"), [it.user("alice") for _ in range(2 * os.cpu_count())]
-    session = owner.request("Fetch", 11, {"SessionEpoch": 0, "Topics": [{"Topic": "payroll", "Partitions": [{}]}]})["SessionId"]
-    codes = [{alice.request("Fetch", 11, {"SessionId": session, "SessionEpoch": epoch})["ErrorCode"] for alice in others} for epoch in (9, 1, -1)]
-    return f"{codes[0] | codes[1]}, and it {'ends' if owner.request('Fetch', 11, {'SessionId': session, 'SessionEpoch': 1})['ErrorCode'] else 'continues'}"
+    session = owner.request("Fetch", 11, {"SessionEpoch": 0, "Topics": [{"Topic": "payroll", "Partitions": [{}]}]})[
+        "SessionId"
+    ]
+    codes = [
+        {alice.request("Fetch", 11, {"SessionId": session, "SessionEpoch": epoch})["ErrorCode"] for alice in others}
+        for epoch in (9, 1, -1)
+    ]
+    error = owner.request("Fetch", 11, {"SessionId": session, "SessionEpoch": 1})["ErrorCode"]
+    return f"{codes[0] | codes[1]}, and it {'ends' if error else 'continues'}"
 
 
 @attack("unauthorized: unread responses after a Fetch, posing as a consumer", "a consumer is served")
@@ -370,13 +512,21 @@ def _(it):
     it.operator.create("consumed", 1)
     it.operator.produce("consumed", [(0, wire.batch([wire.record(bytes(100_000))]))])
     fetch, hogs = wire.fetch("consumed", [(0, 0)], wait_ms=18_000), [it.user("alice") for _ in range(8)]
-    describe = hogs[0].frame("DescribeConfigs", 4, {"Resources": Repeat({"ResourceType": 2, "ResourceName": "x" * 200, "ConfigurationKeys": None}, 100_000)})
+    describe = hogs[0].frame(
+        "DescribeConfigs",
+        4,
+        {"Resources": Repeat({"ResourceType": 2, "ResourceName": "x" * 200, "ConfigurationKeys": None}, 100_000)},
+    )
     for hog in hogs:
         hog.request(*wire.FETCH, fetch)
     for hog in hogs:
         threading.Thread(target=outcome_of, args=(lambda _, hog=hog: hog.raw(describe), it), daemon=True).start()
     time.sleep(2)
-    return "a consumer " + ("is served" if it.user("admin").request(*wire.FETCH, fetch)["Responses"][0]["Partitions"][0]["Records"] else "waits")
+    return "a consumer " + (
+        "is served"
+        if it.user("admin").request(*wire.FETCH, fetch)["Responses"][0]["Partitions"][0]["Records"]
+        else "waits"
+    )
 
 
 @attack("acl: a waiting fetch outlives its token", "0 bytes")
@@ -397,8 +547,23 @@ def _(it):
     alice = it.user("alice")
     alice.send(*wire.FETCH, wire.fetch("waited", [(0, 0)], wait_ms=15_000))
     time.sleep(0.3)
-    it.operator.request("DeleteAcls", 3, {"Filters": [{"ResourceTypeFilter": 1, "ResourceNameFilter": None, "PatternTypeFilter": 1,
-                                                   "PrincipalFilter": None, "HostFilter": None, "Operation": 1, "PermissionType": 1}]})
+    it.operator.request(
+        "DeleteAcls",
+        3,
+        {
+            "Filters": [
+                {
+                    "ResourceTypeFilter": 1,
+                    "ResourceNameFilter": None,
+                    "PatternTypeFilter": 1,
+                    "PrincipalFilter": None,
+                    "HostFilter": None,
+                    "Operation": 1,
+                    "PermissionType": 1,
+                }
+            ]
+        },
+    )
     it.operator.produce("waited", [(0, wire.batch([wire.record(b"not for alice")]))])
     return alice.response(*wire.FETCH)["Responses"][0]["Partitions"][0]["ErrorCode"]
 
@@ -414,27 +579,58 @@ def _(it):
     # PBES2 of scrypt with N = 2^40, and AES-256-CBC.
     scrypt = "3021" "06092b06010401da47040b" "3014" "0404" "00000000" "0206010000000000" "020108" "020101"
     cipher = "301d" "060960864801650304012a" "0410" + "00" * 16
-    key = base64.b64encode(bytes.fromhex("3063" "304f" "06092a864886f70d01050d" "3042" + scrypt + cipher + "0410" + "00" * 16)).decode()
+    key = base64.b64encode(
+        bytes.fromhex("3063304f06092a864886f70d01050d3042" + scrypt + cipher + "0410" + "00" * 16)
+    ).decode()
     key = f"-----BEGIN ENCRYPTED PRIVATE KEY-----\n{key}\n-----END ENCRYPTED PRIVATE KEY-----\n"
     chain = ("listener.name.ssl.ssl.keystore.certificate.chain", it.server.pem.decode())
     return reconfigure(it, "listener.name.ssl.ssl.keystore.key", key, more=[chain])
 
 
-attack("stores: an alternative spelling of the node id", "42", lambda it: reconfigure(it, "listener.name.ssl.ssl.keystore.location", "/", "01"))
-attack("stores: changing the cluster listener's truststore", "42", lambda it: reconfigure(it, "listener.name.cluster.ssl.truststore.location", "trusted.pem"))
-attack("stores: an unknown listener", "42", lambda it: reconfigure(it, "listener.name.sll.ssl.truststore.location", "trusted.pem"))
-attack("stores: disabling client authentication", "42", lambda it: reconfigure(it, "listener.name.ssl.ssl.client.auth", "none"))
-attack("stores: an endless file", "42", lambda it: reconfigure(it, "listener.name.ssl.ssl.keystore.location", "/dev/zero"))
+attack(
+    "stores: an alternative spelling of the node id",
+    "42",
+    lambda it: reconfigure(it, "listener.name.ssl.ssl.keystore.location", "/", "01"),
+)
+attack(
+    "stores: changing the cluster listener's truststore",
+    "42",
+    lambda it: reconfigure(it, "listener.name.cluster.ssl.truststore.location", "trusted.pem"),
+)
+attack(
+    "stores: an unknown listener",
+    "42",
+    lambda it: reconfigure(it, "listener.name.sll.ssl.truststore.location", "trusted.pem"),
+)
+attack(
+    "stores: disabling client authentication",
+    "42",
+    lambda it: reconfigure(it, "listener.name.ssl.ssl.client.auth", "none"),
+)
+attack(
+    "stores: an endless file", "42", lambda it: reconfigure(it, "listener.name.ssl.ssl.keystore.location", "/dev/zero")
+)
 
 
-attack("stores: a client certificate as the server certificate", "42",
-       lambda it: reconfigure(it, "listener.name.ssl.ssl.keystore.location", Certificate(it.folder, "mere", it.ca, usage="CLIENT_AUTH", subject="server").path))
+attack(
+    "stores: a client certificate as the server certificate",
+    "42",
+    lambda it: reconfigure(
+        it,
+        "listener.name.ssl.ssl.keystore.location",
+        Certificate(it.folder, "mere", it.ca, usage="CLIENT_AUTH", subject="server").path,
+    ),
+)
 
 
 @attack("stores: a corrupt file, then a valid replacement", "old, new")
 def _(it):
     def shown():
-        return "old" if it.connect().socket.getpeercert(True) == it.server.certificate.public_bytes(serialization.Encoding.DER) else "new"
+        return (
+            "old"
+            if it.connect().socket.getpeercert(True) == it.server.certificate.public_bytes(serialization.Encoding.DER)
+            else "new"
+        )
     Path(it.server.path).write_text("-----BEGIN CERTIFICATE-----\n")
     eventually(lambda: "keeps its old certificates" in it.text("log"), 30)
     before = shown()
@@ -486,15 +682,28 @@ def flood(it, listener, data):
 
 def survived_flood(it):
     is_served, maximum = it.user("alice").is_served(), int(it.peak_memory())
-    return f"others are {'served' if is_served else 'not served'}, {maximum} MiB at most is {'within' if maximum << 20 <= lab.MEMORY else 'beyond'} --memory"
+    return (
+        f"others are {'served' if is_served else 'not served'}, "
+        f"{maximum} MiB at most is {'within' if maximum << 20 <= lab.MEMORY else 'beyond'} --memory"
+    )
 
 
 def same_assignment(it):
     it.operator.find_coordinator("synced")
-    protocol = {"SessionTimeoutMs": 30_000, "RebalanceTimeoutMs": 1000, "ProtocolType": "x", "Protocols": [{"Name": "p"}]}
+    protocol = {
+        "SessionTimeoutMs": 30_000,
+        "RebalanceTimeoutMs": 1000,
+        "ProtocolType": "x",
+        "Protocols": [{"Name": "p"}],
+    }
     joined = it.operator.request("JoinGroup", 3, {"GroupId": "synced", **protocol})
     sync = {"GroupId": "synced", "GenerationId": joined["GenerationId"], "MemberId": joined["MemberId"]}
-    assert it.operator.request("SyncGroup", 3, {**sync, "Assignments": [{"MemberId": joined["MemberId"], "Assignment": bytes(900_000)}]})["ErrorCode"] == 0
+    assert (
+        it.operator.request(
+            "SyncGroup", 3, {**sync, "Assignments": [{"MemberId": joined["MemberId"], "Assignment": bytes(900_000)}]}
+        )["ErrorCode"]
+        == 0
+    )
     hogs = [lab.Client(it.ports["PLAINTEXT"], receive_buffer=4096) for _ in range(2000)]
     for hog in hogs:
         outcome_of(lambda _: hog.raw(hog.frame("SyncGroup", 3, sync) * 6), it)
@@ -516,9 +725,18 @@ if FLOOD:
     SURVIVES_FLOOD = r"others are served, \d+ MiB at most is within --memory"
     attack("flood: silence", SURVIVES_FLOOD, lambda it: flood(it, "SASL_SSL", b""))
     attack("flood: hellos", SURVIVES_FLOOD, lambda it: flood(it, "SASL_SSL", hello(it)))
-    attack("flood: an incomplete 64 KiB hello", SURVIVES_FLOOD,
-           lambda it: flood(it, "SASL_SSL", b"\x16\x03\x01\x00\x04\x01\x00\xff\xf0" + (b"\x16\x03\x01\x3a\x98" + bytes(15_000)) * 4))
-    attack("flood: an incomplete 60 kB token", SURVIVES_FLOOD, lambda it: flood(it, "SASL_PLAINTEXT", struct.pack(">i", 60_000) + bytes(30_000)))
+    attack(
+        "flood: an incomplete 64 KiB hello",
+        SURVIVES_FLOOD,
+        lambda it: flood(
+            it, "SASL_SSL", b"\x16\x03\x01\x00\x04\x01\x00\xff\xf0" + (b"\x16\x03\x01\x3a\x98" + bytes(15_000)) * 4
+        ),
+    )
+    attack(
+        "flood: an incomplete 60 kB token",
+        SURVIVES_FLOOD,
+        lambda it: flood(it, "SASL_PLAINTEXT", struct.pack(">i", 60_000) + bytes(30_000)),
+    )
     attack("flood: unread responses with the same 900 kB assignment", SURVIVES_FLOOD, same_assignment)
     attack("flood: validating the creation of 10,000 topics", SURVIVES_FLOOD, many_topics)
 
@@ -528,21 +746,27 @@ if FLOOD:
 def _(it):
     metrics(it, "Authorization: Bearer Wrong-Secret-6\r\n")
     outcome_of(lambda _: it.connect("nodes").raw(b"GET / HTTP/1.1\r\n\r\n").end(), it)
-    return " ".join(port for port in ("CLUSTER", "HTTP") if eventually(lambda: f'"listener":"{port}"' in it.text("audit"), 5))
+    return " ".join(
+        port for port in ("CLUSTER", "HTTP") if eventually(lambda: f'"listener":"{port}"' in it.text("audit"), 5)
+    )
 
 
 @attack("audit: a flood of denials, and log injection", "counted, a change is not lost")
 def _(it):
     alice, before = it.user("alice"), it.text("audit").rfind("\n") + 1
     for number in range(5):
-        alice.request("Metadata", 9, {"Topics": [{"Name": f'x{number}{n}"}}\n{{"event":"forged"}}'} for n in range(500)]})
+        alice.request(
+            "Metadata", 9, {"Topics": [{"Name": f'x{number}{n}"}}\n{{"event":"forged"}}'} for n in range(500)]}
+        )
     it.operator.create("in-the-flood", 1)
     # A separate thread writes audit events, some time after the response.
     eventually(lambda: all(word in it.text("audit")[before:] for word in ('"missing"', "in-the-flood")), 30)
     lines = [json.loads(line) for line in it.text("audit")[before:].split("\n")[:-1]]
     assert not any(line["event"] == "forged" for line in lines)
     is_counted = any(line["event"] == "missing" and line["of"] == "denied" for line in lines)
-    return f"{'counted' if is_counted else 'not counted'}, a change is " + ("not lost" if any(line.get("changes") == ["in-the-flood"] for line in lines) else "lost")
+    return f"{'counted' if is_counted else 'not counted'}, a change is " + (
+        "not lost" if any(line.get("changes") == ["in-the-flood"] for line in lines) else "lost"
+    )
 
 
 @attack("audit: a change after long events and file rotation", "True")
@@ -555,8 +779,15 @@ def _(it):
 
 @attack("audit: secrets in the audit log, broker log, configs or metadata log", "none")
 def _(it):
-    configs = it.operator.request("DescribeConfigs", 4, {"Resources": [{"ResourceType": 4, "ResourceName": "1"}], "IncludeSynonyms": True})
-    text = "".join(path.read_text() for path in it.folder.glob("audit*")) + it.text("log") + str(configs) + (it.folder / "data/@metadata/log-a").read_text("latin-1")
+    configs = it.operator.request(
+        "DescribeConfigs", 4, {"Resources": [{"ResourceType": 4, "ResourceName": "1"}], "IncludeSynonyms": True}
+    )
+    text = (
+        "".join(path.read_text() for path in it.folder.glob("audit*"))
+        + it.text("log")
+        + str(configs)
+        + (it.folder / "data/@metadata/log-a").read_text("latin-1")
+    )
     return ", ".join(secret[:20] for secret in SECRETS if secret in text) or "none"
 
 
@@ -581,9 +812,17 @@ def main():
                 it.forget_peak()
                 printed = outcome_of(act, it)
                 gc.collect()
-                holds = re.fullmatch(wanted, printed) and eventually(lambda: it.sockets() <= maximum, 30, 0.02) and it.operator.is_served()
+                holds = (
+                    re.fullmatch(wanted, printed)
+                    and eventually(lambda: it.sockets() <= maximum, 30, 0.02)
+                    and it.operator.is_served()
+                )
                 failed += not holds
-                print("pass" if holds else "FAIL", f"{name}: {printed} | {it.held()[0]} MiB, {it.held()[1]} descriptors", flush=True)
+                print(
+                    "pass" if holds else "FAIL",
+                    f"{name}: {printed} | {it.held()[0]} MiB, {it.held()[1]} descriptors",
+                    flush=True,
+                )
         finally:
             it.kill()
     print(f"attacks: {len(chosen) - failed} passed, {failed} failed")

@@ -32,14 +32,30 @@ def b64(data):
 class Certificate:
     """A certificate and its key, stored as NAME.pem in `folder`. Self-signed if there is no issuer."""
 
-    def __init__(self, folder, name, issuer=None, ca=False, days=(-1, 30), usage=None, subject=None, key=None, password=None, more=()):
+    def __init__(
+        self,
+        folder,
+        name,
+        issuer=None,
+        ca=False,
+        days=(-1, 30),
+        usage=None,
+        subject=None,
+        key=None,
+        password=None,
+        more=(),
+    ):
         self.key, self.path = key or ec.generate_private_key(ec.SECP256R1()), str(folder / f"{name}.pem")
         self.subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, subject or name)])
         signer, now = issuer or self, datetime.datetime.now(datetime.UTC)
         begin, end = (now + datetime.timedelta(days=day) for day in days)
-        builder = x509.CertificateBuilder(signer.subject, self.subject, self.key.public_key(), x509.random_serial_number(), begin, end)
+        builder = x509.CertificateBuilder(
+            signer.subject, self.subject, self.key.public_key(), x509.random_serial_number(), begin, end
+        )
         builder = builder.add_extension(x509.BasicConstraints(ca, None), True)
-        builder = builder.add_extension(x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]), False)
+        builder = builder.add_extension(
+            x509.SubjectAlternativeName([x509.IPAddress(ipaddress.ip_address("127.0.0.1"))]), False
+        )
         if usage:
             builder = builder.add_extension(x509.ExtendedKeyUsage([getattr(ExtendedKeyUsageOID, usage)]), False)
         self.certificate = builder.sign(signer.key, hashes.SHA256())
@@ -65,8 +81,20 @@ class Issuer:
             return {"kty": "OKP", "crv": "Ed25519", "kid": name, "x": b64(public.public_bytes_raw())}
         numbers = public.public_numbers()
         if name == "ec":
-            return {"kty": "EC", "crv": "P-256", "kid": name, "x": b64(numbers.x.to_bytes(32, "big")), "y": b64(numbers.y.to_bytes(32, "big"))}
-        return {"kty": "RSA", "kid": name, "alg": "RS256", "n": b64(numbers.n.to_bytes(public.key_size // 8, "big")), "e": "AQAB"}
+            return {
+                "kty": "EC",
+                "crv": "P-256",
+                "kid": name,
+                "x": b64(numbers.x.to_bytes(32, "big")),
+                "y": b64(numbers.y.to_bytes(32, "big")),
+            }
+        return {
+            "kty": "RSA",
+            "kid": name,
+            "alg": "RS256",
+            "n": b64(numbers.n.to_bytes(public.key_size // 8, "big")),
+            "e": "AQAB",
+        }
 
     def token(self, key="rsa", alg=None, header=(), sign=None, **claims):
         """Builds a signed token. Claims and header fields set to None are omitted."""
@@ -79,8 +107,14 @@ class Issuer:
     def signer(self, name, alg):
         key = self.keys[name]
         if name == "ec":
-            return lambda data: b"".join(n.to_bytes(32, "big") for n in utils.decode_dss_signature(key.sign(data, ec.ECDSA(hashes.SHA256()))))
-        return key.sign if name == "ed" else lambda data: key.sign(data, padding.PKCS1v15(), getattr(hashes, f"SHA{alg[2:]}")())
+            return lambda data: b"".join(
+                n.to_bytes(32, "big") for n in utils.decode_dss_signature(key.sign(data, ec.ECDSA(hashes.SHA256())))
+            )
+        return (
+            key.sign
+            if name == "ed"
+            else lambda data: key.sign(data, padding.PKCS1v15(), getattr(hashes, f"SHA{alg[2:]}")())
+        )
 
 
 class Lab(Broker):
@@ -98,17 +132,26 @@ class Lab(Broker):
         users = " ".join(f'user_{name}="{password}"' for name, password in PASSWORDS.items())
         settings = {
             "listeners": ",".join(f"{name}://127.0.0.1:{port}" for name, port in self.ports.items() if name.isupper()),
-            "ssl.key.password": "${env:KEY_PASSWORD}", "ssl.principal.mapping.rules": "RULE:^CN=(.*)$/$1/",
-            "sasl.enabled.mechanisms": "PLAIN,SCRAM-SHA-256,OAUTHBEARER", "sasl.jaas.config": f"PlainLoginModule required {users};",
-            "sasl.oauthbearer.jwks.endpoint.url": f"file:{folder}/jwks.json", "sasl.oauthbearer.expected.issuer": "issuer",
-            "sasl.oauthbearer.expected.audience": "corelog", "delegation.token.secret.key": TOKEN_KEY,
-            "connections.max.reauth.ms": 60000, "socket.connection.setup.timeout.ms": 4000,
-            "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer", "super.users": "User:ANONYMOUS;User:admin",
+            "ssl.key.password": "${env:KEY_PASSWORD}",
+            "ssl.principal.mapping.rules": "RULE:^CN=(.*)$/$1/",
+            "sasl.enabled.mechanisms": "PLAIN,SCRAM-SHA-256,OAUTHBEARER",
+            "sasl.jaas.config": f"PlainLoginModule required {users};",
+            "sasl.oauthbearer.jwks.endpoint.url": f"file:{folder}/jwks.json",
+            "sasl.oauthbearer.expected.issuer": "issuer",
+            "sasl.oauthbearer.expected.audience": "corelog",
+            "delegation.token.secret.key": TOKEN_KEY,
+            "connections.max.reauth.ms": 60000,
+            "socket.connection.setup.timeout.ms": 4000,
+            "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+            "super.users": "User:ANONYMOUS;User:admin",
         }
         (folder / "server.properties").write_text("".join(f"{name}={value}\n" for name, value in settings.items()))
-        flags = (f"--config server.properties --data-dir data --memory {MEMORY} --journal 64MiB --tls-cert server.pem --tls-ca trusted.pem "
-                 f"--scram-users users --http 127.0.0.1:{self.ports['http']} --metrics-auth metrics --audit-log audit "
-                 f"--controllers 1@127.0.0.1:{self.ports['nodes']} --cluster-secret secret")
+        flags = (
+            f"--config server.properties --data-dir data --memory {MEMORY} --journal 64MiB "
+            "--tls-cert server.pem --tls-ca trusted.pem "
+            f"--scram-users users --http 127.0.0.1:{self.ports['http']} --metrics-auth metrics --audit-log audit "
+            f"--controllers 1@127.0.0.1:{self.ports['nodes']} --cluster-secret secret"
+        )
         environment = {**os.environ, "KEY_PASSWORD": KEY_PASSWORD, "CORELOG_LOG": "debug"}
         super().__init__([os.environ["BROKER"], *flags.split()], folder / "log", cwd=folder, env=environment)
         self.start().wait_until_started()
@@ -140,7 +183,9 @@ class Lab(Broker):
     def connect(self, listener="SASL_SSL", context=None, bare=False, session=None):
         client = Client(self.ports[listener], timeout=20)
         if listener.endswith("SSL") and not bare or context:
-            client.socket = (context or self.context()).wrap_socket(client.socket, server_hostname="127.0.0.1", session=session)
+            client.socket = (context or self.context()).wrap_socket(
+                client.socket, server_hostname="127.0.0.1", session=session
+            )
         return client
 
     def user(self, name):
@@ -169,7 +214,9 @@ class Client(wire.Client):
         return self.begin("PLAIN", f"\0{name}\0{password}".encode())
 
     def bearer(self, token):
-        return self.begin("OAUTHBEARER", f"n,,\1auth=Bearer {token}\1\1".encode()) or (self.token(b"\1") if self.last["AuthBytes"] else 0)
+        return self.begin("OAUTHBEARER", f"n,,\1auth=Bearer {token}\1\1".encode()) or (
+            self.token(b"\1") if self.last["AuthBytes"] else 0
+        )
 
     def scram_last(self, name, password, extension=""):
         """Obtains the server's challenge and returns the client's final message."""
@@ -180,7 +227,8 @@ class Client(wire.Client):
         salted = hashlib.pbkdf2_hmac("sha256", password.encode(), base64.b64decode(reported["s"]), int(reported["i"]))
         key, signed = hmac.digest(salted, b"Client Key", "sha256"), f"c=biws,r={reported['r']}"
         signature = hmac.digest(hashlib.sha256(key).digest(), f"{first},{challenge},{signed}".encode(), "sha256")
-        return f"{signed},p={base64.b64encode(bytes(a ^ b for a, b in zip(key, signature, strict=True))).decode()}".encode()
+        proof = bytes(a ^ b for a, b in zip(key, signature, strict=True))
+        return f"{signed},p={base64.b64encode(proof).decode()}".encode()
 
     def scram(self, *credentials):
         return self.token(self.scram_last(*credentials))

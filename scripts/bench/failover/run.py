@@ -52,7 +52,12 @@ class Load(threading.Thread):
         while True:
             sent = time.monotonic()
             for partition in range(PARTITIONS):
-                self.producer.produce(TOPIC, b"x" * 100, partition=partition, on_delivery=lambda *reported, sent=sent: self.reported(sent, *reported))
+                self.producer.produce(
+                    TOPIC,
+                    b"x" * 100,
+                    partition=partition,
+                    on_delivery=lambda *reported, sent=sent: self.reported(sent, *reported),
+                )
             while (left := sent + INTERVAL - time.monotonic()) > 0:
                 self.producer.poll(left)
 
@@ -68,9 +73,18 @@ class Load(threading.Thread):
 class Java(threading.Thread):
     def __init__(self, bootstrap, commits):
         super().__init__(daemon=True)
-        java = ["java", "-XX:+UseSerialGC", "-Xmx512m", "-Dorg.slf4j.simpleLogger.defaultLogLevel=error", "-cp", os.environ["KAFKA_LIBS"] + "/*"]
+        java = [
+            "java",
+            "-XX:+UseSerialGC",
+            "-Xmx512m",
+            "-Dorg.slf4j.simpleLogger.defaultLogLevel=error",
+            "-cp",
+            os.environ["KAFKA_LIBS"] + "/*",
+        ]
         arguments = [os.path.join(HERE, "Clients.java"), bootstrap, TOPIC, PARTITIONS, GROUPS, commits]
-        self.process = subprocess.Popen([*java, *map(str, arguments)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        self.process = subprocess.Popen(
+            [*java, *map(str, arguments)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+        )
         self.errors, self.firsts = [], {}
         if (printed := self.process.stdout.readline()) != "ready\n":
             sys.exit(f"failover: Clients.java failed to start: {printed}")
@@ -103,7 +117,11 @@ def inject_fault(kind, of_controller, bootstrap, admin, load, java, calm):
     status = wait_until("a healthy cluster", lambda: healthy(bootstrap), TIMEOUT)
     victim = status["controller"] if of_controller else (status["controller"] + 1) % 3
     partitions = admin.list_topics(TOPIC, timeout=TIMEOUT).topics[TOPIC].partitions
-    led, pid, firsts = [number for number, it in partitions.items() if it.leader == victim], int(cluster("pid", victim)), {}
+    led, pid, firsts = (
+        [number for number, it in partitions.items() if it.leader == victim],
+        int(cluster("pid", victim)),
+        {},
+    )
     os.kill(pid, signal.SIGKILL if kind == "kill" else signal.SIGSTOP)
     load.watch = (time.monotonic(), firsts)
     java.watch(load.watch[0])
@@ -122,7 +140,10 @@ def inject_fault(kind, of_controller, bootstrap, admin, load, java, calm):
         "of_controller": of_controller,
         "led": sorted(round(firsts[number], 3) for number in led),
         "led_java": sorted(java.firsts["produce", number] for number in led),
-        **{f"{kind}s": sorted(java.firsts[kind, number] for number in range(GROUPS)) for kind in ("group", "transaction")},
+        **{
+            f"{kind}s": sorted(java.firsts[kind, number] for number in range(GROUPS))
+            for kind in ("group", "transaction")
+        },
         "others_worst": round(max(first for number, first in firsts.items() if number not in led), 3),
         "healthy_again": round(time.monotonic() - back, 3),
     }
@@ -134,7 +155,9 @@ def evaluate(name, samples, goals):
     for quantile, goal in goals.items() if samples else ():
         value = samples[math.ceil(len(samples) * quantile / 100) - 1]
         is_met = goal is None or value <= goal
-        words.append(f"p{quantile} {value:.2f} s" + ("" if goal is None else f" (goal {goal}{'' if is_met else ', MISSED'})"))
+        words.append(
+            f"p{quantile} {value:.2f} s" + ("" if goal is None else f" (goal {goal}{'' if is_met else ', MISSED'})")
+        )
         are_met &= is_met
     print(f"{name}, {len(samples)} samples: {', '.join(words)}")
     return are_met
@@ -144,8 +167,12 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--kills", type=int, default=9)
     parser.add_argument("--pauses", type=int, default=3)
-    parser.add_argument("--calm", type=float, default=10, help="seconds that the cluster must be healthy before each fault")
-    parser.add_argument("--set", action="append", default=[], metavar="KEY=VALUE", help="setting for the librdkafka producer")
+    parser.add_argument(
+        "--calm", type=float, default=10, help="seconds that the cluster must be healthy before each fault"
+    )
+    parser.add_argument(
+        "--set", action="append", default=[], metavar="KEY=VALUE", help="setting for the librdkafka producer"
+    )
     parser.add_argument("--commits", type=int, default=4_000_000)
     parser.add_argument("--out", help="output file, with one JSON object per fault")
     options = parser.parse_args()
@@ -164,16 +191,27 @@ def main():
     led = lambda faults, whose="led": [first for fault in faults for first in fault[whose]]
     verdicts = [
         evaluate("kill -9", led(kills), {50: 0.5, 99: 1.5}),
-        evaluate("kill -9 of the controller", led(fault for fault in kills if fault["of_controller"]), {50: 0.7, 99: None}),
+        evaluate(
+            "kill -9 of the controller", led(fault for fault in kills if fault["of_controller"]), {50: 0.7, 99: None}
+        ),
         evaluate("kill -9, Java", led(kills, "led_java"), {50: 0.5, 99: 1.5}),
         evaluate("kill -9, the slowest group", [fault["groups"][-1] for fault in kills], {50: None, 99: 2.5}),
-        evaluate("kill -9, the slowest transaction", [fault["transactions"][-1] for fault in kills], {50: None, 99: 2.5}),
+        evaluate(
+            "kill -9, the slowest transaction", [fault["transactions"][-1] for fault in kills], {50: None, 99: 2.5}
+        ),
         evaluate("SIGSTOP", led(pauses), {50: None, 99: LEASE + 1}),
-        evaluate("SIGSTOP, the slowest partition led by another node", [fault["others_worst"] for fault in pauses], {50: None, 100: None}),
+        evaluate(
+            "SIGSTOP, the slowest partition led by another node",
+            [fault["others_worst"] for fault in pauses],
+            {50: None, 100: None},
+        ),
         evaluate("healthy again", [fault["healthy_again"] for fault in faults], {50: None, 100: 5}),
     ]
     errors = load.errors + java.errors
-    print(f"{load.acknowledged} records acknowledged to librdkafka, {len(errors)} errors reached an application {sorted(set(errors))}")
+    print(
+        f"{load.acknowledged} records acknowledged to librdkafka, "
+        f"{len(errors)} errors reached an application {sorted(set(errors))}"
+    )
     sys.stdout.flush()
     # Skip normal cleanup, in which the client would wait for its pending records.
     os._exit(0 if all(verdicts) and not errors else 1)

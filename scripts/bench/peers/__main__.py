@@ -31,15 +31,35 @@ def parse_options():
     parser = argparse.ArgumentParser(prog="bench-peers.sh", description=__doc__)
     add = parser.add_argument
     name = f"{time.strftime('%Y-%m-%d')}-{platform.machine()}-{bench.CPUS}cpus"
-    add("sections", nargs="*", metavar="SECTION", help=f"{', '.join(PLANS)} (all); replaces only these sections in --out")
-    add("--out", type=Path, default=bench.ROOT / "bench-results" / name, help="results directory (bench-results/DATE-MACHINE)")
+    add(
+        "sections",
+        nargs="*",
+        metavar="SECTION",
+        help=f"{', '.join(PLANS)} (all); replaces only these sections in --out",
+    )
+    add(
+        "--out",
+        type=Path,
+        default=bench.ROOT / "bench-results" / name,
+        help="results directory (bench-results/DATE-MACHINE)",
+    )
     add("--data", type=Path, default=tempfile.gettempdir(), help="existing directory on the disk under test ($TMPDIR)")
     add("--rounds", type=int, default=3, help="runs per contestant and case (%(default)s)")
     add("--seconds", type=float, default=2, help="measured seconds per run, at most 30 (%(default)s)")
-    add("--warmup", type=float, default=60, help="seconds of warm-up for a new Kafka node; scales all warm-ups (%(default)s)")
+    add(
+        "--warmup",
+        type=float,
+        default=60,
+        help="seconds of warm-up for a new Kafka node; scales all warm-ups (%(default)s)",
+    )
     add("--settle", type=float, default=1, help="maximum seconds to wait for idle CPUs before a run (%(default)s)")
-    add("--max-gb", type=float, default=16,
-        help="maximum GB of records that Corelog and Kafka each store; a run ends early at a quarter of this (%(default)s)")
+    add(
+        "--max-gb",
+        type=float,
+        default=16,
+        help="maximum GB of records that Corelog and Kafka each store; "
+        "a run ends early at a quarter of this (%(default)s)",
+    )
     add("--memory", default="2GiB", help="--memory of each Corelog node (%(default)s)")
     add("--use", action="append", default=[], metavar="NAME=VERSION",
         help="use another version (" + ", ".join(map("=".join, install.VERSIONS.items())) + ")")
@@ -68,7 +88,9 @@ def check_machine(options):
         sys.exit(f"{options.data} is not a directory on a disk; choose another with --data")
     free, needed = shutil.disk_usage(options.data).free / 1e9, 2 * options.max_gb + EXTRA_GB
     if free < needed:
-        sys.exit(f"{options.data} has {free:.0f} GB free, but the run needs {needed:.0f} GB; lower --max-gb or change --data")
+        sys.exit(
+            f"{options.data} has {free:.0f} GB free, but the run needs {needed:.0f} GB; lower --max-gb or change --data"
+        )
     replicas = 3 if "cluster" in options.sections else 1
     min_gb = 2 * replicas * bench.Corelog("corelog", memory=options.memory).cache_bytes() / 1e9
     if options.max_gb < min_gb:
@@ -83,11 +105,13 @@ def environment(options):
                      for key in ("rounds", "seconds", "warmup", "settle", "max_gb"))
     return {
         "Date": time.strftime("%Y-%m-%d"),
-        "Machine": f"{bench.CPUS} × {model[1] if model else platform.machine()}, {bench.MACHINE_MEMORY / 2**30:.0f} GiB, "
-                   f"Linux {platform.release().split('-')[0]}, {filesystem(options.data)}",
+        "Machine": f"{bench.CPUS} × {model[1] if model else platform.machine()}, "
+        f"{bench.MACHINE_MEMORY / 2**30:.0f} GiB, "
+        f"Linux {platform.release().split('-')[0]}, {filesystem(options.data)}",
         "Corelog": f"checkout {commit}, binary SHA-256 {digest}, --memory {options.memory}",
         "Java": run_client("java", "--version").splitlines()[0] + ", 1 GiB heap per process, plus the page cache",
-        "Command": f"scripts/bench-peers.sh {flags} --memory {options.memory}" + "".join(f" --use {use}" for use in options.use),
+        "Command": f"scripts/bench-peers.sh {flags} --memory {options.memory}"
+        + "".join(f" --use {use}" for use in options.use),
     }
 
 

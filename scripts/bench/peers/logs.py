@@ -26,8 +26,12 @@ class Deployment:
         self.certificates = bench.DATA / "certificates"
         if not self.certificates.exists():
             run_client(binaries.BROKER, "cert", self.certificates, "--node", "127.0.0.1")
-        nodes = [bench.Corelog(product, binaries.BROKER, memory=options.memory) if product == "corelog" else bench.Kafka(product)
-                 for _ in range(node_count)]
+        nodes = [
+            bench.Corelog(product, binaries.BROKER, memory=options.memory)
+            if product == "corelog"
+            else bench.Kafka(product)
+            for _ in range(node_count)
+        ]
         if node_count == 1:
             self.add_tls_listener(nodes[0])
         self.cluster = bench.Replicated(nodes)
@@ -42,9 +46,12 @@ class Deployment:
         else:
             listeners = f"PLAINTEXT://127.0.0.1:{node.port},{listener}"
             node.settings = {
-                "listeners": f"{listeners},CONTROLLER://127.0.0.1:{node.controller_port}", "advertised.listeners": listeners,
+                "listeners": f"{listeners},CONTROLLER://127.0.0.1:{node.controller_port}",
+                "advertised.listeners": listeners,
                 "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,SSL:SSL,CONTROLLER:PLAINTEXT",
-                "ssl.keystore.type": "PEM", "ssl.keystore.location": certificate}
+                "ssl.keystore.type": "PEM",
+                "ssl.keystore.location": certificate,
+            }
 
     def pids(self):
         for node in self.cluster.nodes:
@@ -161,9 +168,20 @@ class Log:
         payload.write_text(os.urandom(512).hex())
         records, meter = self.java_length.records(seconds), Meter(self.deployment.pids(), client.pid())
         self.deployment.stored_bytes += records * 1024
-        output = client.run("--bootstrap-server", f"127.0.0.1:{self.deployment.cluster.port}", "--topic", self.topic(LARGE),
-                            "--num-records", records, "--throughput", -1, "--payload-file", payload,
-                            "--command-property", *properties.split())
+        output = client.run(
+            "--bootstrap-server",
+            f"127.0.0.1:{self.deployment.cluster.port}",
+            "--topic",
+            self.topic(LARGE),
+            "--num-records",
+            records,
+            "--throughput",
+            -1,
+            "--payload-file",
+            payload,
+            "--command-property",
+            *properties.split(),
+        )
         if find_number(r"(\d+) records sent", output) != records or "Exception" in output:
             raise RunFailed(output[:300])
         self.java_length.rate = find_number(r"([\d.]+) records/sec", output)

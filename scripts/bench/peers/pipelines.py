@@ -33,7 +33,9 @@ def add_runs(section, path, corelog_version):
     """Adds the cases, contestants and runs of a `sustained.csv`. Volumes and CPU times are those of one second."""
     about = lambda product, version: {"product": product, "version": version, "flushes": product == "corelog",
                                       "durability": "default, acks=all"}
-    section.contestants.update(Corelog=about("corelog", corelog_version), Kafka=about("kafka", install.VERSIONS["kafka"]))
+    section.contestants.update(
+        Corelog=about("corelog", corelog_version), Kafka=about("kafka", install.VERSIONS["kafka"])
+    )
     for chart, titles, metrics in [("saturated", SATURATED, ["mb", "p99", "end_to_end_p99", "cpu_gb"]),
                                    ("fixed-rate", FIXED_RATE, ["cores", "p99", "p50", "end_to_end_p99"])]:
         for case, title in titles.items():
@@ -42,7 +44,11 @@ def add_runs(section, path, corelog_version):
     for row in csv.DictReader(path.read_text().splitlines()):
         if row["workload"] not in titles or row["contestant"] not in CONTESTANTS:
             continue
-        run = {"case": titles[row["workload"]], "contestant": CONTESTANTS[row["contestant"]], "round": int(row["round"])}
+        run = {
+            "case": titles[row["workload"]],
+            "contestant": CONTESTANTS[row["contestant"]],
+            "round": int(row["round"]),
+        }
         if row["mb_per_s"]:
             run.update(seconds=1, bytes=float(row["mb_per_s"]) * 1e6, cpu_s=float(row["cores"]))
             run.update({name: float(row[name]) for name in ("p50_ms", "p99_ms", "end_to_end_p99_ms") if row[name]})
@@ -55,8 +61,13 @@ def pipelines(runner, _logs):
     out = runner.options.out / "raw" / "pipelines"
     results = out / "sustained.csv"
     results.unlink(missing_ok=True)
-    settings = {"OUT": out, "DATA": bench.DATA / "pipelines", "ROUNDS": runner.options.rounds, "CONTESTANTS": "new kafka",
-                "KAFKA_LIBS": bench.LIBS}
+    settings = {
+        "OUT": out,
+        "DATA": bench.DATA / "pipelines",
+        "ROUNDS": runner.options.rounds,
+        "CONTESTANTS": "new kafka",
+        "KAFKA_LIBS": bench.LIBS,
+    }
     command = [bench.ROOT / "scripts/bench.sh", "sustained", *SATURATED, *FIXED_RATE]
     process = subprocess.Popen(command, env=os.environ | {name: str(value) for name, value in settings.items()},
                                start_new_session=True)
@@ -67,4 +78,6 @@ def pipelines(runner, _logs):
         process.terminate()
         process.wait()
         if results.exists():
-            add_runs(runner.section, results, subprocess.check_output([binaries.BROKER, "--version"], text=True).split()[1])
+            add_runs(
+                runner.section, results, subprocess.check_output([binaries.BROKER, "--version"], text=True).split()[1]
+            )

@@ -113,7 +113,11 @@ class Meter:
     def read(self):
         """Returns values by counter and source, so that a thread's exit does not subtract its earlier counts."""
         client = counters.cpu_seconds(self.client_pid) if self.client_pid else sum(os.times()[2:4])
-        values = {("client_cpu_s", 0): client, ("machine_cpu_s", 0): bench.machine_busy(), ("wall_s", 0): time.monotonic()}
+        values = {
+            ("client_cpu_s", 0): client,
+            ("machine_cpu_s", 0): bench.machine_busy(),
+            ("wall_s", 0): time.monotonic(),
+        }
         for pid in self.broker_pids:
             values["cpu_s", pid] = counters.cpu_seconds(pid)
             values["disk_read_bytes", pid] = counters.fields(f"/proc/{pid}/io")["read_bytes"]

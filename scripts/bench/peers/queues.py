@@ -47,10 +47,17 @@ class Queue:
 class RabbitMq(Queue):
     def __init__(self, kind, server, port_mapper, client):
         super().__init__(
-            f"RabbitMQ, {kind}", server, client, product="rabbitmq", version=install.VERSIONS["rabbitmq"],
-            flushes=kind == "quorum", durability=f"durable {kind} queue, persistent messages, publisher confirms",
-            client=f"PerfTest {install.VERSIONS['perf-test']}. {WINDOW} unconfirmed messages in both producer runs, because "
-                   f"AMQP 0-9-1 has no batches. Prefetch {PREFETCH}, one acknowledgement per 100 messages.")
+            f"RabbitMQ, {kind}",
+            server,
+            client,
+            product="rabbitmq",
+            version=install.VERSIONS["rabbitmq"],
+            flushes=kind == "quorum",
+            durability=f"durable {kind} queue, persistent messages, publisher confirms",
+            client=f"PerfTest {install.VERSIONS['perf-test']}. "
+            f"{WINDOW} unconfirmed messages in both producer runs, because "
+            f"AMQP 0-9-1 has no batches. Prefetch {PREFETCH}, one acknowledgement per 100 messages.",
+        )
         self.kind, self.port_mapper = kind, port_mapper
 
     def prepare(self):
@@ -70,9 +77,13 @@ class RabbitMq(Queue):
         return int((self.server.dir / "pid").read_text())
 
     def perf_test(self, flags):
-        return self.java_client.run(*(
-            f"--uri amqp://127.0.0.1:{self.server.port} --queue {self.kind} --routing-key {self.kind} --flag persistent "
-            f"--auto-delete false --queue-args x-queue-type={self.kind} {flags}").split())
+        return self.java_client.run(
+            *(
+                f"--uri amqp://127.0.0.1:{self.server.port} --queue {self.kind} "
+                f"--routing-key {self.kind} --flag persistent "
+                f"--auto-delete false --queue-args x-queue-type={self.kind} {flags}"
+            ).split()
+        )
 
     def send(self, _batch, count):
         output = self.perf_test(f"--consumers 0 --size {MESSAGE_BYTES} --confirm {WINDOW} --pmessages {count}")
@@ -88,14 +99,23 @@ class ActiveMq(Queue):
     MESSAGE_OVERHEAD = 1024
 
     def __init__(self, is_async, server, client):
-        window = (f"A producer window of about {WINDOW} messages in both producer runs, without batches." if is_async else
-                  "One message, or one transaction of 50, in flight: a flushed send blocks this client.")
+        window = (
+            f"A producer window of about {WINDOW} messages in both producer runs, without batches."
+            if is_async
+            else "One message, or one transaction of 50, in flight: a flushed send blocks this client."
+        )
         super().__init__(
-            "ActiveMQ, async" if is_async else "ActiveMQ", server, client, product="activemq",
-            version=f"Classic {install.VERSIONS['activemq']}", flushes=not is_async,
+            "ActiveMQ, async" if is_async else "ActiveMQ",
+            server,
+            client,
+            product="activemq",
+            version=f"Classic {install.VERSIONS['activemq']}",
+            flushes=not is_async,
             durability="KahaDB, persistent messages, " + ("useAsyncSend=true" if is_async else "default"),
-            client=f"Performance module {install.VERSIONS['activemq-perf']}. {window} Prefetch and maxPageSize {PREFETCH}, "
-                   f"one transaction per {WINDOW} received messages.")
+            client=f"Performance module {install.VERSIONS['activemq-perf']}. "
+            f"{window} Prefetch and maxPageSize {PREFETCH}, "
+            f"one transaction per {WINDOW} received messages.",
+        )
         self.is_async, self.url, self.payload = is_async, f"tcp://127.0.0.1:{server.port}", server.dir / "payload"
         self.destination = f"destName=queue://{'async' if is_async else 'default'}"
         # The client's own payload consists of NUL characters, which take two bytes each on the wire.
@@ -128,15 +148,23 @@ class Nats(Queue):
         self.batch_mode = "atomic" if flushes else f"fast --max-outstanding-acks {WINDOW // 50}"
         batches = "one atomic batch" if flushes else f"{WINDOW // 50} fast batches"
         super().__init__(
-            "NATS, flushed" if flushes else "NATS", server, None, product="nats", version=install.VERSIONS["nats-server"],
-            flushes=flushes, durability="JetStream file storage, " + ("sync_interval: always" if flushes else "default"),
+            "NATS, flushed" if flushes else "NATS",
+            server,
+            None,
+            product="nats",
+            version=install.VERSIONS["nats-server"],
+            flushes=flushes,
+            durability="JetStream file storage, " + ("sync_interval: always" if flushes else "default"),
             client=f"nats bench {install.VERSIONS['natscli']}. Groups of {WINDOW} asynchronous publishes, or {batches} "
-                   f"of 50 in flight. Ordered consumer that buffers {PREFETCH} messages.")
+            f"of 50 in flight. Ordered consumer that buffers {PREFETCH} messages.",
+        )
 
     def prepare(self):
         sync = ", sync_interval: always" if self.about["flushes"] else ""
         config = self.server.dir / "nats.conf"
-        config.write_text(f'listen: "127.0.0.1:{self.server.port}"\njetstream {{ store_dir: "{self.server.dir}"{sync} }}\n')
+        config.write_text(
+            f'listen: "127.0.0.1:{self.server.port}"\njetstream {{ store_dir: "{self.server.dir}"{sync} }}\n'
+        )
         self.server.ensure_started([install.path("nats-server") / "nats-server", "-c", config])
         if not self.backlog:
             # The stream does not exist before the first run.
@@ -170,5 +198,11 @@ def contestants():
                   owned(JavaClient("RabbitMqClient.java", install.path("perf-test"))))
         active = (owned(Server("activemq")),
                   owned(JavaClient("ActiveMqClient.java", install.path("activemq"), install.path("activemq-perf"))))
-        yield [RabbitMq("classic", *rabbit), RabbitMq("quorum", *rabbit), ActiveMq(True, *active), ActiveMq(False, *active),
-               Nats(False, owned(Server("nats"))), Nats(True, owned(Server("nats-flushed")))]
+        yield [
+            RabbitMq("classic", *rabbit),
+            RabbitMq("quorum", *rabbit),
+            ActiveMq(True, *active),
+            ActiveMq(False, *active),
+            Nats(False, owned(Server("nats"))),
+            Nats(True, owned(Server("nats-flushed"))),
+        ]

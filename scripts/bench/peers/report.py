@@ -10,13 +10,13 @@ from .results import METRICS, SUBJECT, Section
 from .sections import PLANS
 
 METHOD = [
-    "Brokers and clients share one machine and use loopback, without CPU isolation. Contestants alternate within each round, "
-    "and idle brokers keep running. Values are medians, with the range of the rounds in parentheses. No run is retried or "
-    "discarded. MB and GB are decimal and count record values.",
-    "Every JVM, broker or client, is warmed up and then kept for all rounds. Kafka has its stock settings, except that it "
-    "removes deleted topics promptly. Broker CPU time covers the broker's processes, but not JIT compilation or the kernel's "
-    "writeback threads. The flush behaviour of each setting is not verified by this benchmark. "
-    "Dirty pages are written between runs, so short runs favour contestants that do not flush.",
+    "Brokers and clients share one machine and use loopback, without CPU isolation. Contestants alternate within each"
+    " round, and idle brokers keep running. Values are medians, with the range of the rounds in parentheses. No run "
+    "is retried or discarded. MB and GB are decimal and count record values.",
+    "Every JVM, broker or client, is warmed up and then kept for all rounds. Kafka has its stock settings, except "
+    "that it removes deleted topics promptly. Broker CPU time covers the broker's processes, but not JIT compilation "
+    "or the kernel's writeback threads. The flush behaviour of each setting is not verified by this benchmark. Dirty "
+    "pages are written between runs, so short runs favour contestants that do not flush.",
 ]
 # A run counts as not fully warm if JIT compilation exceeds this share of the broker's CPU time.
 MAX_JIT_SHARE = 0.1
@@ -39,8 +39,10 @@ class Document:
     """Builds the HTML and Markdown versions together."""
 
     def __init__(self, title):
-        self.html = ['<!doctype html><html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">'
-                     f"<title>{escape(title)}</title><style>{STYLE}</style>"]
+        self.html = [
+            '<!doctype html><html lang="en"><meta charset="utf-8"><meta name="viewport" content="width=device-width">'
+            f"<title>{escape(title)}</title><style>{STYLE}</style>"
+        ]
         self.markdown = []
         self.heading(title, 1)
 
@@ -53,11 +55,13 @@ class Document:
         self.markdown.append(text)
 
     def image(self, name, title, svg):
-        self.html.append(f'<img alt="{escape(title)}" src="data:image/svg+xml;base64,{base64.b64encode(svg.encode()).decode()}">')
+        self.html.append(
+            f'<img alt="{escape(title)}" src="data:image/svg+xml;base64,{base64.b64encode(svg.encode()).decode()}">'
+        )
         self.markdown.append(f"![{title}]({name})")
 
     def table(self, header, rows, details=None):
-        """Adds a table unless it is empty. With a `details` label, the table is collapsed and appears only in the HTML."""
+        """Adds a table unless it is empty. With a `details` label, it is collapsed and appears only in the HTML."""
         def cells(row, separator):
             return [escape(str(cell), quote=False).replace("|", "&#124;").replace("\n", separator) for cell in row]
 
@@ -74,7 +78,9 @@ class Document:
 
 
 def comparisons(section):
-    return [(case, metric) for case, about in section.cases.items() if section.measured(case) for metric in about["metrics"]]
+    return [
+        (case, metric) for case, about in section.cases.items() if section.measured(case) for metric in about["metrics"]
+    ]
 
 
 def add_peer_wins(document, sections):
@@ -83,12 +89,17 @@ def add_peer_wins(document, sections):
         for case, metric in comparisons(section):
             if winners := section.winners(case, metric):
                 ours = section.spreads(case, metric)[SUBJECT]
-                peers = [f"{peer}: {spread.text()}{' ≈' if spread.overlaps(ours) else ''}" for peer, spread in winners.items()]
+                peers = [
+                    f"{peer}: {spread.text()}{' ≈' if spread.overlaps(ours) else ''}"
+                    for peer, spread in winners.items()
+                ]
                 rows.append([f"{PLANS[name].title}: {case}", METRICS[metric].label, ours.text(), "\n".join(peers)])
     total = sum(len(comparisons(section)) for section in sections.values())
     document.heading("Where a peer wins")
-    document.paragraph(f"In {len(rows)} of {total} comparisons, a peer has a better median or fewer failed runs than Corelog "
-                       "with its default durability. ≈ marks ranges that overlap.")
+    document.paragraph(
+        f"In {len(rows)} of {total} comparisons, a peer has a better median or fewer failed runs than Corelog "
+        "with its default durability. ≈ marks ranges that overlap."
+    )
     document.table(["Case", "Metric", SUBJECT, "Peer"], rows)
 
 
@@ -97,7 +108,10 @@ def add_results(document, section):
     spreads = [section.spreads(*pair) for pair in pairs]
     cells = [[found[name].text() if name in found else "–" for name in names] for found in spreads]
     if len(names) > 4:
-        document.table(["Contestant", *(f"{case}: {METRICS[metric].label}" for case, metric in pairs)], zip(names, *cells, strict=True))
+        document.table(
+            ["Contestant", *(f"{case}: {METRICS[metric].label}" for case, metric in pairs)],
+            zip(names, *cells, strict=True),
+        )
     else:
         document.table(["Case", "Metric", *names],
                        ([case, METRICS[metric].label, *row] for (case, metric), row in zip(pairs, cells, strict=True)))
@@ -108,7 +122,9 @@ def add_failures(document, section):
     for run in section.runs:
         if "error" in run:
             rounds[run["case"], run["contestant"], run["error"]].append(str(run["round"] or "warm-up"))
-    document.table(["Failed case", "Contestant", "Reason", "Rounds"], ([*key, ", ".join(found)] for key, found in rounds.items()))
+    document.table(
+        ["Failed case", "Contestant", "Reason", "Rounds"], ([*key, ", ".join(found)] for key, found in rounds.items())
+    )
 
 
 def add_conditions(document, section):
@@ -118,7 +134,13 @@ def add_conditions(document, section):
     for run in runs:
         capacity, jit = run["wall_s"] * section.header["cpus"], run.get("jit_cpu_s", 0) / run["cpu_s"]
         other = max(0, run["machine_cpu_s"] - run["cpu_s"] - run["client_cpu_s"]) / capacity
-        shares = [run["cpu_s"] / capacity, run["client_cpu_s"] / capacity, other, jit, run["disk_read_bytes"] / run["bytes"]]
+        shares = [
+            run["cpu_s"] / capacity,
+            run["client_cpu_s"] / capacity,
+            other,
+            jit,
+            run["disk_read_bytes"] / run["bytes"],
+        ]
         rows.append([run["case"], run["contestant"], run["round"], f"{run['seconds']:.1f}", run.get("n", ""),
                      *(f"{share:.0%}" for share in shares)])
         jit_shares[run["contestant"]].append(jit)
@@ -129,9 +151,25 @@ def add_conditions(document, section):
         document.paragraph(f"JIT compilation still took over {MAX_JIT_SHARE:.0%} of the broker's CPU time in some runs "
                            f"({'; '.join(cold)}). A longer warm-up may improve those results.")
     if disturbed:
-        document.paragraph(f"Other work took over {MAX_OTHER_SHARE:.0%} of the machine in {disturbed} of {len(runs)} runs.")
-    document.table(["Case", "Contestant", "Round", "Seconds", "Latency samples", "Broker share of machine", "Client share",
-                    "Other share", "JIT share of broker", "Bytes read from disk"], rows, details="Conditions of each run")
+        document.paragraph(
+            f"Other work took over {MAX_OTHER_SHARE:.0%} of the machine in {disturbed} of {len(runs)} runs."
+        )
+    document.table(
+        [
+            "Case",
+            "Contestant",
+            "Round",
+            "Seconds",
+            "Latency samples",
+            "Broker share of machine",
+            "Client share",
+            "Other share",
+            "JIT share of broker",
+            "Bytes read from disk",
+        ],
+        rows,
+        details="Conditions of each run",
+    )
 
 
 def add_section(document, directory, name, section):
@@ -147,8 +185,11 @@ def add_section(document, directory, name, section):
                    ([peer, about["client"]] for peer, about in section.contestants.items() if "client" in about))
     add_failures(document, section)
     add_conditions(document, section)
-    document.table(["Case", "Settings"], ([case, about["setup"]] for case, about in section.cases.items() if about["chart"]),
-                   details="Settings of each case")
+    document.table(
+        ["Case", "Settings"],
+        ([case, about["setup"]] for case, about in section.cases.items() if about["chart"]),
+        details="Settings of each case",
+    )
 
 
 def add_setup(document, sections):
@@ -161,7 +202,9 @@ def add_setup(document, sections):
             contestants[peer, about["version"], about["durability"], "yes" if about["flushes"] else "no"] = None
     document.table(["Setup", "Value"], ([key if len(names) == len(sections) else f"{key} ({', '.join(names)})", value]
                                         for (key, value), names in settings.items()))
-    document.table(["Contestant", "Version", "Durability setting", "Flushes before it acknowledges"], sorted(contestants))
+    document.table(
+        ["Contestant", "Version", "Durability setting", "Flushes before it acknowledges"], sorted(contestants)
+    )
 
 
 def load(directory):
@@ -181,7 +224,9 @@ def load(directory):
 def write(directory):
     sections = load(directory)
     document = Document("Corelog compared with other brokers")
-    document.markdown.append("[report.html](report.html) adds the settings and conditions of each run. [raw](raw) has the data.")
+    document.markdown.append(
+        "[report.html](report.html) adds the settings and conditions of each run. [raw](raw) has the data."
+    )
     for text in METHOD:
         document.paragraph(text)
     for name, plan in PLANS.items():

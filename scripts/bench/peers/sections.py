@@ -53,7 +53,9 @@ def latency_trials(runner, contestants):
     for share in LOAD_SHARES:
         rate = share * saturated["Kafka"].median
         offered = rate * 1024 / 1e6
-        setup = f"{share:.0%} of Kafka's saturated throughput: loadgen produce {LARGE} --rate {rate:.0f} --arrival poisson"
+        setup = (
+            f"{share:.0%} of Kafka's saturated throughput: loadgen produce {LARGE} --rate {rate:.0f} --arrival poisson"
+        )
         case = runner.add_case(f"{number(offered)} MB/s offered", "latency", ["p50", "p99"], setup, offered_mb=offered)
         trials += [Trial(case, log, partial(run, log, rate), partial(log.prepare, LARGE)) for log in contestants]
     return trials
@@ -66,8 +68,12 @@ def single(runner, logs):
               *add("100 B records, 16 KiB batches", "produce", ["mb", "cpu_gb"], bench.PRODUCE["mid"]),
               *add("One 100 B record per request", "produce", ["records", "cpu_record"], bench.PRODUCE["small"])]
     with contextlib.closing(JavaClient("KafkaClient.java", install.path("kafka"))) as client:
-        case = runner.add_case("Java producer, 1 KiB records", "produce", ["mb", "cpu_gb"],
-                               f"kafka-producer-perf-test, 6 partitions, idempotent, 5 requests in flight, {JAVA_PROPERTIES}")
+        case = runner.add_case(
+            "Java producer, 1 KiB records",
+            "produce",
+            ["mb", "cpu_gb"],
+            f"kafka-producer-perf-test, 6 partitions, idempotent, 5 requests in flight, {JAVA_PROPERTIES}",
+        )
         java = [Trial(case, log, partial(log.produce_with_java, client, JAVA_PROPERTIES), partial(log.prepare, LARGE))
                 for log in contestants]
         runner.warm_up(trials + java, log_warmup(runner, logs))
@@ -82,8 +88,14 @@ def cluster(runner, logs):
     contestants = logs.contestants(3)
     trials = loadgen_case(runner, contestants, LARGE_CASE, "produce", ["mb", "cpu_gb"], LARGE)
     # The JVM compiles a method after a number of calls, so small requests warm it sooner and write less.
-    small = loadgen_case(runner, [log for log in contestants if log.name == "Kafka"], "Small batches", None, ["records"],
-                         f"{bench.without(LARGE, '--batch-bytes')} --batch-records 2")
+    small = loadgen_case(
+        runner,
+        [log for log in contestants if log.name == "Kafka"],
+        "Small batches",
+        None,
+        ["records"],
+        f"{bench.without(LARGE, '--batch-bytes')} --batch-records 2",
+    )
     runner.warm_up(trials + small, {"kafka": 1.5 * runner.options.warmup, "corelog": 0})
     runner.rounds(trials)
     runner.rounds(latency_trials(runner, contestants))
@@ -122,8 +134,10 @@ def fetch(runner, logs):
 def paper(runner, logs):
     contestants = logs.contestants(1, with_relaxed=True)
     for log in contestants:
-        log.about["client"] = (f"loadgen. {WINDOW} requests of one message, or {WINDOW // 50} requests of 50, in flight. "
-                               f"Fetches of {PREFETCH * MESSAGE_BYTES // 1000} KB from a topic written in batches of 50.")
+        log.about["client"] = (
+            f"loadgen. {WINDOW} requests of one message, or {WINDOW // 50} requests of 50, in flight. "
+            f"Fetches of {PREFETCH * MESSAGE_BYTES // 1000} KB from a topic written in batches of 50."
+        )
     shapes = {batch: f"--create 1 --connections 1 --record-bytes {MESSAGE_BYTES} --batch-records {batch} "
                      f"--in-flight {WINDOW // batch}" for batch in BATCHES}
 
@@ -147,14 +161,20 @@ def paper(runner, logs):
                                    f"One connection, one partition or queue, at most {WINDOW} unacknowledged messages")
             trials += produce_trials(case, contestants, shape)
             trials += [Trial(case, queue, partial(queue.produce, batch), queue.prepare) for queue in others]
-        case = runner.add_case("Consumer", "consumer", metrics,
-                               "Corelog and Kafka serve 500,000 new messages repeatedly, and the others serve the round's "
-                               "messages once. Caches are not dropped. RabbitMQ and ActiveMQ also delete the messages")
+        case = runner.add_case(
+            "Consumer",
+            "consumer",
+            metrics,
+            "Corelog and Kafka serve 500,000 new messages repeatedly, and the others serve the round's "
+            "messages once. Caches are not dropped. RabbitMQ and ActiveMQ also delete the messages",
+        )
         trials += [Trial(case, log, partial(consume, log.deployment), partial(fill, log.deployment))
                    for log in contestants if log.config is None]
         trials += [Trial(case, queue, queue.consume, queue.prepare) for queue in others]
         warmup = runner.options.warmup
-        runner.warm_up(trials, {**log_warmup(runner, logs), "activemq": warmup / 3, "rabbitmq": warmup / 4, "nats": warmup / 20})
+        runner.warm_up(
+            trials, {**log_warmup(runner, logs), "activemq": warmup / 3, "rabbitmq": warmup / 4, "nats": warmup / 20}
+        )
         runner.rounds(trials)
 
 
@@ -172,31 +192,64 @@ class Plan:
         if self.run is pipelines:
             return self.setup_seconds + ROUND_SECONDS * options.rounds
         warmups = self.warmups + (0.75 if is_first and self.run is not cluster else 0)
-        return self.setup_seconds + warmups * options.warmup + self.runs_per_round * options.rounds * (options.seconds + 0.7)
+        return (
+            self.setup_seconds
+            + warmups * options.warmup
+            + self.runs_per_round * options.rounds * (options.seconds + 0.7)
+        )
 
 
 # In running order. `single`, `fetch` and `paper` share their Corelog and Kafka processes.
 PLANS = {
-    "pipelines": Plan(pipelines, "Producers with consumers",
-                      "loadgen's workloads on one node, with consumer groups that follow the producers. A saturated run lasts "
-                      "40 s, and its second half counts. A run at a fixed rate lasts 5 s. Corelog has its default flags, and "
-                      "starts on an empty directory for every run. In this section, Kafka's CPU time includes JIT "
-                      "compilation. The p50 and p99 latencies are those of Produce requests.", 200, 0, 0),
-    "single": Plan(single, "One node",
-                   "Saturated producers, then fixed loads. Latency runs from a request's scheduled time to its "
-                   "acknowledgement.", 45, 0.3, 25),
-    "fetch": Plan(fetch, "Fetching",
-                  "A consumer reads 1 KiB records from six partitions of one node, with no producer running. The tail is the "
-                  "most recent data, still in memory. For disk reads, newer records have displaced the topic from Corelog's "
-                  "cache, and Kafka's files are dropped from the page cache before each pass. A run fails unless the kernel's "
-                  "counters confirm the source of 95% of the bytes. A hypervisor may still cache the disk.", 25, 0.25, 8),
-    "paper": Plan(paper, "The 2011 Kafka paper",
-                  "The experiment of Kreps, Narkhede and Rao (NetDB 2011): one producer of 200 B messages, then one consumer. "
-                  "Unlike in the paper, the producers wait for acknowledgements, share the broker's machine, and run for "
-                  "seconds instead of 10 million messages. The clients differ, and their cost affects throughput. Kafka's "
-                  "Java producer keeps only five requests in flight by default. RabbitMQ streams and ActiveMQ Artemis are "
-                  "not measured.", 50, 0.9, 28),
-    "cluster": Plan(cluster, "Replication factor 3",
-                    "Three nodes share the machine and its disk, with min.insync.replicas=2. CPU time is the sum over the "
-                    "nodes, and each record counts once.", 55, 1.5, 13),
+    "pipelines": Plan(
+        pipelines,
+        "Producers with consumers",
+        "loadgen's workloads on one node, with consumer groups that follow the producers. A saturated run lasts "
+        "40 s, and its second half counts. A run at a fixed rate lasts 5 s. Corelog has its default flags, and "
+        "starts on an empty directory for every run. In this section, Kafka's CPU time includes JIT "
+        "compilation. The p50 and p99 latencies are those of Produce requests.",
+        200,
+        0,
+        0,
+    ),
+    "single": Plan(
+        single,
+        "One node",
+        "Saturated producers, then fixed loads. Latency runs from a request's scheduled time to its acknowledgement.",
+        45,
+        0.3,
+        25,
+    ),
+    "fetch": Plan(
+        fetch,
+        "Fetching",
+        "A consumer reads 1 KiB records from six partitions of one node, with no producer running. The tail is the "
+        "most recent data, still in memory. For disk reads, newer records have displaced the topic from Corelog's "
+        "cache, and Kafka's files are dropped from the page cache before each pass. A run fails unless the kernel's "
+        "counters confirm the source of 95% of the bytes. A hypervisor may still cache the disk.",
+        25,
+        0.25,
+        8,
+    ),
+    "paper": Plan(
+        paper,
+        "The 2011 Kafka paper",
+        "The experiment of Kreps, Narkhede and Rao (NetDB 2011): one producer of 200 B messages, then one consumer. "
+        "Unlike in the paper, the producers wait for acknowledgements, share the broker's machine, and run for "
+        "seconds instead of 10 million messages. The clients differ, and their cost affects throughput. Kafka's "
+        "Java producer keeps only five requests in flight by default. RabbitMQ streams and ActiveMQ Artemis are "
+        "not measured.",
+        50,
+        0.9,
+        28,
+    ),
+    "cluster": Plan(
+        cluster,
+        "Replication factor 3",
+        "Three nodes share the machine and its disk, with min.insync.replicas=2. CPU time is the sum over the "
+        "nodes, and each record counts once.",
+        55,
+        1.5,
+        13,
+    ),
 }

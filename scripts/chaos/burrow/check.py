@@ -2,7 +2,7 @@
 
 Usage: check.py WORK_DIR HTTP_PORT ZOOKEEPER_PORT OFFSETS
 
-Commit number n sets the offset of partition p to n * PARTITIONS + p, so each offset identifies its commit and partition.
+Commit number n sets the offset of partition p to n * PARTITIONS + p, so an offset names its commit and partition.
 """
 import json
 import os

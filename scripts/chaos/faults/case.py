@@ -60,7 +60,7 @@ class Case:
         self.measurements.append(metric)
 
     def check(self, rule, holds, metric="", *, otherwise="", timing=False):
-        """Records a rule's result. `otherwise` is printed on failure. `timing` marks a rule that gets a second attempt."""
+        """Records a rule's result. `otherwise` is printed on failure. `timing` gives the rule a second attempt."""
         if not holds:
             why = ", ".join(filter(None, (metric, otherwise)))
             self.broken.append(f"{rule} ({why})" if why else rule)
@@ -218,4 +218,6 @@ def sh(*command):
 
 def unmount(mount):
     """Unmounts with retries: a killed process's in-flight I/O keeps the filesystem busy for a moment."""
-    wait_until(f"unmounting {mount}", lambda: sh("umount", mount) is not None, 20, ignoring=subprocess.CalledProcessError)
+    wait_until(
+        f"unmounting {mount}", lambda: sh("umount", mount) is not None, 20, ignoring=subprocess.CalledProcessError
+    )

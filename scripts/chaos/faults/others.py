@@ -82,7 +82,8 @@ class Others:
         self.case.check(
             "small requests of other clients take at most 1 s",
             waits[kind] <= limit,
-            f"other clients' max latency {waits[kind] * 1e3:.0f} ms ({kind}; plain file flush {self.flushes[0] * 1e3:.0f} ms)",
+            f"other clients' max latency {waits[kind] * 1e3:.0f} ms ({kind}; "
+            f"plain file flush {self.flushes[0] * 1e3:.0f} ms)",
             timing=True,
         )
         self.served()

@@ -55,7 +55,10 @@ def run_here(name, binary):
         finally:
             case.clean_up()
     if case.broken:
-        print(f"FAIL {name}: {'; '.join(case.broken)}" + (f" | {', '.join(case.measurements)}" if case.measurements else ""))
+        print(
+            f"FAIL {name}: {'; '.join(case.broken)}"
+            + (f" | {', '.join(case.measurements)}" if case.measurements else "")
+        )
         return FAILED_IN_TIME if case.only_timing else FAILED
     print(f"PASS {name}: {', '.join(case.measurements)}")
     return PASSED

@@ -236,7 +236,9 @@ def kill_leader_during_registrations(cluster):
 
     def wait_for_registrations(runs):
         targets = [len(writer.acknowledged) + REGISTRATIONS for writer in writers]
-        is_done = lambda: all(len(writer.acknowledged) >= target for writer, target in zip(writers, targets, strict=True))
+        is_done = lambda: all(
+            len(writer.acknowledged) >= target for writer, target in zip(writers, targets, strict=True)
+        )
         wait_until("registrations by every writer", lambda: is_done() or any(run.done() for run in runs))
 
     with ThreadPoolExecutor(len(writers)) as pool:

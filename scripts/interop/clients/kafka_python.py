@@ -100,10 +100,14 @@ def transactional(name):
 
 
 def read_all(topic, partition, isolation):
-    """Reads the whole partition. EndTxn returns before the markers are written, so first waits for open transactions."""
+    """Reads the whole partition. First waits for open transactions, because EndTxn returns before its markers."""
     asked = TopicPartition(topic, partition)
     open_end, stable_end = consumer(None), consumer(None, isolation_level="read_committed")
-    until("no transaction is open", lambda: stable_end.end_offsets([asked]) == open_end.end_offsets([asked]), lambda: time.sleep(0.05))
+    until(
+        "no transaction is open",
+        lambda: stable_end.end_offsets([asked]) == open_end.end_offsets([asked]),
+        lambda: time.sleep(0.05),
+    )
     open_end.close(), stable_end.close()
     reader = consumer(None, isolation_level=isolation)
     reader.assign([asked])

@@ -132,7 +132,7 @@ def transactional(name):
 
 
 def read_all(topic, partition, isolation):
-    """Reads the whole partition. EndTxn returns before the markers are written, so first waits for open transactions."""
+    """Reads the whole partition. First waits for open transactions, because EndTxn returns before its markers."""
     open_end, stable_end = (consumer("none", isolation_level=level) for level in ("read_uncommitted", "read_committed"))
     ends = lambda reader: reader.get_watermark_offsets(TopicPartition(topic, partition), timeout=10)
     until("no transaction is open", lambda: ends(stable_end) == ends(open_end), lambda: time.sleep(0.05))

@@ -112,8 +112,16 @@ def arrays(count, distinct):
             waits.sort(reverse=True)
             slow = [what for worst, what in waits if worst > 1]
             c.note(f"{len(waits)} arrays of {count}")
-            c.note("other clients' max latency " + ", ".join(f"{worst * 1e3:.0f} ms ({what})" for worst, what in waits[:SLOWEST]))
-            c.check("small requests of other clients take at most 1 s", not slow, otherwise=f"{len(slow)} arrays", timing=True)
+            c.note(
+                "other clients' max latency "
+                + ", ".join(f"{worst * 1e3:.0f} ms ({what})" for worst, what in waits[:SLOWEST])
+            )
+            c.check(
+                "small requests of other clients take at most 1 s",
+                not slow,
+                otherwise=f"{len(slow)} arrays",
+                timing=True,
+            )
             others.served()
 
     return big_arrays

@@ -1,4 +1,4 @@
-"""Fills a journal much larger than --memory. Checks memory use during recovery from kill -9 and when idle afterwards."""
+"""Fills a journal much larger than --memory. Checks memory use during recovery from kill -9 and afterwards."""
 
 import os
 import time
@@ -22,7 +22,9 @@ def big_journal(c):
     time.sleep(10)
     c.note(f"RSS {broker.memory():.0f} MiB 10 s later")
     high = sum(part["HighWatermark"] for part in c.client(broker).fetch("t", [(p, 0) for p in range(8)]))
-    c.check("nothing acknowledged is lost", high == 2 * MEGABYTES, otherwise=f"{high} of {2 * MEGABYTES} batches present")
+    c.check(
+        "nothing acknowledged is lost", high == 2 * MEGABYTES, otherwise=f"{high} of {2 * MEGABYTES} batches present"
+    )
 
 
 VARIANTS = {"": big_journal}

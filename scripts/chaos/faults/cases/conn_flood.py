@@ -1,4 +1,4 @@
-"""With a limit of 1,024 descriptors and 8 busy partitions, connections use up the rest. Then 8 more partitions get data."""
+"""Connections use up a limit of 1,024 descriptors beside 8 busy partitions. Then 8 more partitions get data."""
 
 import os
 import time
@@ -22,9 +22,15 @@ def flood(c):
         while time.monotonic() < until and len(codes) < 600:
             codes += client.produce("t", [(len(codes) % 16, data)])
         rejected = sum(code != NONE for code in codes)
-        c.check("each produce is accepted or rejected with an error code", True, f"{len(codes)} produced, {rejected} rejected")
         c.check(
-            "the busy partitions still accept records", any(code == NONE for code in codes[-16:]), otherwise=f"codes {codes[-16:]}"
+            "each produce is accepted or rejected with an error code",
+            True,
+            f"{len(codes)} produced, {rejected} rejected",
+        )
+        c.check(
+            "the busy partitions still accept records",
+            any(code == NONE for code in codes[-16:]),
+            otherwise=f"codes {codes[-16:]}",
         )
         others.evaluate()
     no_broken_disk(c, broker)

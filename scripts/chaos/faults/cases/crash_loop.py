@@ -18,7 +18,9 @@ def crash_loop(c):
     broker.kill()
     before, sizes = size_mib(broker.data / "@journal"), []
     for _ in range(60):
-        incarnation = c.again(broker, timed=False, must=False, wait=random.choice((0.02, 0.05, 0.08, 0.1, 0.12, 0.15, 0.2)))
+        incarnation = c.again(
+            broker, timed=False, must=False, wait=random.choice((0.02, 0.05, 0.08, 0.1, 0.12, 0.15, 0.2))
+        )
         if incarnation.ended():
             c.check("the broker does not exit before it is killed", False, otherwise=incarnation.last_message())
         incarnation.kill()

@@ -76,7 +76,11 @@ def stay(c):
             response = client.request("JoinGroup", 2, joining(f"h{number}", metadata))
             code = response["ErrorCode"]
             if code == NONE:
-                me = {"GroupId": f"h{number}", "GenerationId": response["GenerationId"], "MemberId": response["MemberId"]}
+                me = {
+                    "GroupId": f"h{number}",
+                    "GenerationId": response["GenerationId"],
+                    "MemberId": response["MemberId"],
+                }
                 assignments = [{"MemberId": response["MemberId"], "Assignment": b"\0" * 4}]
                 code = client.request("SyncGroup", 0, {**me, "Assignments": assignments})["ErrorCode"]
             codes[code] += 1

@@ -104,7 +104,11 @@ def gone(c):
         until = time.monotonic() + 20
         while (left := kept() - base) > 32 and time.monotonic() < until:
             time.sleep(0.5)
-        c.check("memory of disconnected clients is released", left <= 32, f"{left:.0f} MiB retained after 20,400 disconnects")
+        c.check(
+            "memory of disconnected clients is released",
+            left <= 32,
+            f"{left:.0f} MiB retained after 20,400 disconnects",
+        )
         began = time.monotonic()
         client.produce("t", [(p, batch([record(b"x")])) for p in range(8)])
         took = time.monotonic() - began
@@ -134,7 +138,9 @@ def many(c):
 def memory_used(http, memory_class):
     """Returns the broker's reported memory use for one class, in MiB."""
     with urllib.request.urlopen(f"http://{http}/metrics", timeout=10) as response:
-        found = re.search(rf'^corelog_memory_used_bytes{{class="{memory_class}"}} (\d+)$', response.read().decode(), re.MULTILINE)
+        found = re.search(
+            rf'^corelog_memory_used_bytes{{class="{memory_class}"}} (\d+)$', response.read().decode(), re.MULTILINE
+        )
     return int(found[1]) / 2**20
 
 

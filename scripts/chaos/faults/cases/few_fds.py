@@ -20,7 +20,7 @@ WARNING = re.compile(r"descriptor|open files|nofile|connections", re.I)
 
 
 def fill(c, client, partitions, rounds):
-    """Produces rounds of 20 kB per partition and expects a response to each. Returns the accepted count per partition."""
+    """Produces rounds of 20 kB per partition and awaits each response. Returns the accepted count per partition."""
     data = batch([record(os.urandom(20_000))])
     taken, rejected, responded = collections.Counter(), collections.Counter(), True
     try:
@@ -37,7 +37,7 @@ def fill(c, client, partitions, rounds):
 
 
 def holds(c, broker, partitions, taken):
-    """After kill -9 and a restart under the same limit, checks that accepted records are readable and writes succeed."""
+    """After kill -9 and a restart under the same limit, accepted records must be readable and writes must succeed."""
     client = c.client(broker)
     missing = unread = 0
     for first in range(0, partitions, 50):

@@ -1,4 +1,7 @@
-"""Writes 600,000 records to a new topic and kills the broker before its first checkpoint. Recovery must remove nothing."""
+"""Writes 600,000 records to a new topic and kills the broker before its first checkpoint.
+
+Recovery must remove nothing.
+"""
 
 from wire import NONE, batch, record
 

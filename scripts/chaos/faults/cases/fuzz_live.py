@@ -24,9 +24,10 @@ SETTINGS = (
 OFTEN = {0, 1, 8, 9, 11, 12, 14, 22, 24, 25, 26, 28, 68, 69, 76, 78, 79, 83, 84, 85, 86, 87, 90, 91, 92}
 SELDOM = {20: 0.3, 57: 0.15}
 
-CONFIGS = """retention.ms segment.bytes segment.ms max.message.bytes cleanup.policy compression.type message.timestamp.type
-group.share.record.lock.duration.ms share.auto.offset.reset producer_byte_rate request_percentage share.version
-transaction.version compression.zstd.level consumer.session.timeout.ms producer.id.expiration.ms max.connections""".split()
+CONFIGS = """retention.ms segment.bytes segment.ms max.message.bytes cleanup.policy compression.type
+message.timestamp.type group.share.record.lock.duration.ms share.auto.offset.reset producer_byte_rate
+request_percentage share.version transaction.version compression.zstd.level consumer.session.timeout.ms
+producer.id.expiration.ms max.connections""".split()
 VALUES = """1 0 -1 100 9223372036854775807 -9223372036854775808 2147483647 compact delete compact,delete zstd gzip true
 earliest é 1048588""".split()
 PATTERNS = ["t.*", "(a|b)*", "(", ".*", "(?i)[[:alpha:]]{1,1000}", "\\p{L}+", "((((a*)*)*)*)*b"]

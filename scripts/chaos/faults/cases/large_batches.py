@@ -28,7 +28,11 @@ def large_batches(c):
     time.sleep(12)
     c.note(f"RSS {broker.memory():.0f} MiB 12 s later")
     part = c.client(broker).fetch("t", [(0, 1)], partition_max_bytes=1)[0]
-    c.check("the batches can be read back", (part["Records"] or b"")[12:] == data[12:], otherwise=f"error {part['ErrorCode']}")
+    c.check(
+        "the batches can be read back",
+        (part["Records"] or b"")[12:] == data[12:],
+        otherwise=f"error {part['ErrorCode']}",
+    )
 
 
 VARIANTS = {"": large_batches}

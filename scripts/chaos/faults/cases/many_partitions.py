@@ -34,7 +34,8 @@ def many_partitions(c):
         large = batch([record(os.urandom(900_000))])
         for number in range(500):
             client.produce("probe", [(number % 2, large)])
-            # An unthrottled writer would fill the journal before thousands of segments are flushed, and block all clients.
+            # An unthrottled writer would fill the journal before thousands of segments are flushed.
+            # That would block all clients.
             time.sleep(0.02)
         time.sleep(3)
         others.evaluate()

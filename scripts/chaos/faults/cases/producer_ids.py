@@ -44,7 +44,9 @@ def producer_ids(c):
         c.note(f"{took:.1f} s, not compared with Kafka")
         return
     measurements = f"{took:.1f} s, Kafka {kafka_took:.1f} s"
-    c.check("the requests take at most twice as long as on Kafka", took <= FACTOR * kafka_took, measurements, timing=True)
+    c.check(
+        "the requests take at most twice as long as on Kafka", took <= FACTOR * kafka_took, measurements, timing=True
+    )
 
 
 VARIANTS = {"": producer_ids}

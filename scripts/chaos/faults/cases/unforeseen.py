@@ -54,7 +54,10 @@ def headers(c):
     fields = b"\0\0\0\2k\2v" + zigzag(3_900_000) + bytes(2 * 3_900_000)
     many = batch(gzip.compress(zigzag(len(fields)) + fields), count=1, attributes=1)
     large = batch([record(os.urandom(600_000), key=b"other")])
-    c.check("the batches are accepted", all(client.produce("t", [(0, data)]) == [NONE] for data in [many, large, large, large]))
+    c.check(
+        "the batches are accepted",
+        all(client.produce("t", [(0, data)]) == [NONE] for data in [many, large, large, large]),
+    )
     time.sleep(5)
     first = client.fetch("t", [(0, 1)])[0]["Records"][:8]
     c.check("the log is compacted", int.from_bytes(first, "big") == 2)

@@ -58,7 +58,7 @@ gone() {
     return 1
 }
 is_ready() {
-    (exec 3<>"/dev/tcp/127.0.0.1/$(port "$1" 2)" && printf 'GET /ready%s HTTP/1.1\r\nHost: node\r\n\r\n' "$2" >&3 && head -1 <&3 | grep -q ' 200 ') 2>/dev/null
+    (exec 3<>"/dev/tcp/127.0.0.1/$(port "$1" 2)" && printf 'GET /ready%s HTTP/1.1\r\nHost: node\r\n\r\n' "$2" >&3 && [[ $(head -1 <&3) == *' 200 '* ]]) 2>/dev/null
 }
 wait_for() {
     for _ in $(seq $((${CLUSTER_WAIT:-120} * 20))); do

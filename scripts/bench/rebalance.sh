@@ -57,6 +57,7 @@ MEMBERS=${MEMBERS:-200}
 ulimit -n "$(ulimit -H -n)"
 WORK=$(mktemp -d "${TMPDIR:-/tmp}/corelog-rebalance.XXXXXX")
 CHILD=
+# shellcheck disable=SC2329 # The trap calls it.
 finish() { [ -z "$CHILD" ] || { kill "$CHILD" && wait "$CHILD"; } 2>/dev/null || true; rm -rf "$WORK"; }
 trap finish EXIT
 trap 'exit 130' INT

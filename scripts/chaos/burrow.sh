@@ -24,8 +24,9 @@ finish() {
 trap finish EXIT
 
 . "$ROOT/scripts/lib/python-client.sh"
-need Burrow burrow && need java default-jre-headless && { [ -f $ZOOKEEPER_JAR ] || need $ZOOKEEPER_JAR libzookeeper-java; } ||
-  { echo "dependencies cannot be installed"; exit 77; }
+if ! { need Burrow burrow && need java default-jre-headless && { [ -f $ZOOKEEPER_JAR ] || need $ZOOKEEPER_JAR libzookeeper-java; }; }; then
+  echo "dependencies cannot be installed"; exit 77
+fi
 # Burrow 1.2 does not start without ZooKeeper, in which it keeps a lock for its notifiers.
 printf '%s\n' "dataDir=$WORK/zookeeper" clientPortAddress=127.0.0.1 "clientPort=$ZOOKEEPER_PORT" >"$WORK/zoo.cfg"
 java -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Xmx128m -Dzookeeper.admin.enableServer=false -cp $ZOOKEEPER_JAR \

@@ -15,22 +15,24 @@ ROUNDS=${ROUNDS:-5} TIMEOUT=${TIMEOUT:-300}
 CACHE=${FLINK_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-flink}
 WORK=$(mktemp -d "${TMPDIR:-/tmp}/corelog-flink.XXXXXX"); DATA_DIR=$WORK/data
 . "$ROOT/scripts/interop/lib.sh"
-JOB= GENERATOR=
+JOB='' GENERATOR=''
 finish() {
   local status=$?
-  kill -9 $JOB $GENERATOR 2>/dev/null; broker_kill
+  kill -9 ${JOB:+"$JOB"} ${GENERATOR:+"$GENERATOR"} 2>/dev/null; broker_kill
   if [ $status = 0 ]; then rm -rf "$WORK"; else echo "left for inspection: $WORK" >&2; fi
 }
 trap finish EXIT
 die() { echo "FAIL  $*"; tail -n 15 "$WORK/log" "$WORK/job.log" 2>/dev/null; FAILED=1; tally; exit 1; }
 
-need kcat kcat && need javac default-jdk-headless && need mvn maven || die "dependencies cannot be installed"
+{ need kcat kcat && need javac default-jdk-headless && need mvn maven; } || die "dependencies cannot be installed"
 LIBS=$CACHE/jars-$(cat "$HERE/pom.xml" "$HERE/RunningCount.java" | sha256sum | cut -c1-16)
 if ! [ -f "$LIBS/.complete" ]; then
   rm -rf "$LIBS"; mkdir -p "$LIBS"
-  mvn -q -B -f "$HERE/pom.xml" dependency:copy-dependencies -DoutputDirectory="$LIBS" >>"$WORK/log" 2>&1 &&
-    javac -proc:none -d "$LIBS" -cp "$LIBS/*" "$HERE/RunningCount.java" >>"$WORK/log" 2>&1 &&
-    touch "$LIBS/.complete" || die "Flink cannot be fetched, or the job does not compile"
+  mvn -q -B -f "$HERE/pom.xml" dependency:copy-dependencies -DoutputDirectory="$LIBS" >>"$WORK/log" 2>&1 ||
+    die "Flink cannot be fetched"
+  javac -proc:none -d "$LIBS" -cp "$LIBS/*" "$HERE/RunningCount.java" >>"$WORK/log" 2>&1 ||
+    die "the job does not compile"
+  touch "$LIBS/.complete"
 fi
 source "$ROOT/scripts/lib/binaries.sh"
 build_broker

@@ -20,17 +20,23 @@ RECORDS=${RECORDS:-1000000} KILLS=${KILLS:-20} RANDOM=${SEED:=$$$RANDOM}
 CACHE=${KILL_STREAMS_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-kill-streams}
 WORK=$(mktemp -d "${TMPDIR:-/tmp}/corelog-kill-streams.XXXXXX"); DATA_DIR=$WORK/data
 . "$ROOT/scripts/interop/lib.sh"
-APPLICATION= SECOND= GENERATOR=
-finish() { local rc=$?; kill -9 $APPLICATION $SECOND $GENERATOR 2>/dev/null; broker_kill; if [ $rc = 0 ]; then rm -rf "$WORK"; else echo "left for inspection: $WORK" >&2; fi; }
+APPLICATION='' SECOND='' GENERATOR=''
+finish() {
+  local status=$?
+  kill -9 ${APPLICATION:+"$APPLICATION"} ${SECOND:+"$SECOND"} ${GENERATOR:+"$GENERATOR"} 2>/dev/null; broker_kill
+  if [ $status = 0 ]; then rm -rf "$WORK"; else echo "left for inspection: $WORK" >&2; fi
+}
 trap finish EXIT
 die() { echo "FAIL  $*"; tail -n 15 "$WORK/log" "$WORK/application.log" 2>/dev/null; FAILED=1; tally; exit 1; }
 
-need kcat kcat && need javac default-jdk-headless && need mvn maven || die "dependencies cannot be installed"
+{ need kcat kcat && need javac default-jdk-headless && need mvn maven; } || die "dependencies cannot be installed"
 LIBS=$CACHE/jars-$(cat "$HERE/pom.xml" "$HERE/WordCount.java" | sha256sum | cut -c1-16)
 if ! [ -f "$LIBS/.complete" ]; then
   rm -rf "$LIBS"; mkdir -p "$LIBS"
-  mvn -q -B -f "$HERE/pom.xml" dependency:copy-dependencies -DoutputDirectory="$LIBS" >>"$WORK/log" 2>&1 &&
-    javac -d "$LIBS" -cp "$LIBS/*" "$HERE/WordCount.java" >>"$WORK/log" 2>&1 && touch "$LIBS/.complete" || die "Kafka Streams cannot be fetched"
+  mvn -q -B -f "$HERE/pom.xml" dependency:copy-dependencies -DoutputDirectory="$LIBS" >>"$WORK/log" 2>&1 ||
+    die "Kafka Streams cannot be fetched"
+  javac -d "$LIBS" -cp "$LIBS/*" "$HERE/WordCount.java" >>"$WORK/log" 2>&1 || die "the application does not compile"
+  touch "$LIBS/.complete"
 fi
 source "$ROOT/scripts/lib/binaries.sh"
 [ -n "${BROKER_CMD:-}" ] || use_binary BROKER corelog release debug
@@ -38,12 +44,12 @@ BROKER_CMD=${BROKER_CMD:-"$BROKER serve --data-dir {data} --listen 127.0.0.1:{po
 SETTINGS=(group.initial.rebalance.delay.ms=0 log.retention.check.interval.ms=1000 log.cleaner.backoff.ms=1000
   group.streams.num.standby.replicas=1 group.streams.{min.,}session.timeout.ms=10000 group.streams.{min.,}heartbeat.interval.ms=1000)
 if [[ $BROKER_CMD = *kafka-server.sh* ]]; then BROKER_CMD+=" ${SETTINGS[*]}"; else BROKER_CMD+=$(printf ' --set %s' "${SETTINGS[@]}"); fi
-BOOTSTRAP=127.0.0.1:$("$ROOT/scripts/lib/free-port.py"); if [ "$(nproc)" -gt 1 ]; then ALL_CORES=(0,1 0); else ALL_CORES=(0); fi
+BOOTSTRAP=127.0.0.1:$("$ROOT/scripts/lib/free-port.py"); if [ "$(nproc)" -gt 1 ]; then ALL_CORES=("0,1" 0); else ALL_CORES=(0); fi
 cores() { echo "${ALL_CORES[RANDOM % ${#ALL_CORES[@]}]}"; }
 word_count() { exec java -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Xmx512m -Dorg.slf4j.simpleLogger.defaultLogLevel=warn -cp "$LIBS:$LIBS/*" WordCount "$1" "$BOOTSTRAP" "${@:2}"; }
 application_start() { (word_count run "$WORK/state") >>"$WORK/application.log" 2>&1 & APPLICATION=$!; disown; }
 second_start() { (word_count run "$WORK/second-state") >>"$WORK/second.log" 2>&1 & SECOND=$!; disown; }
-second_has() { grep '^TASKS' "$WORK/second.log" | tail -n 1 | grep -qE "^TASKS $1"; }
+second_has() { grep -qE "^TASKS $1" <<<"$(grep '^TASKS' "$WORK/second.log" | tail -n 1)"; }
 second_restored() { awk '/^RESTORED/ { sum += $2 } END { print sum + 0 }' "$WORK/second.log"; }
 broker_restart() { kill -TERM "$BROKER_PID"; wait "$BROKER_PID"; broker_start "$(cores)"; }
 running() { [ "$(grep -c '^RUNNING' "$WORK/application.log")" -gt "$1" ]; }
@@ -93,7 +99,7 @@ fi
 # A small amount of data stays in the journal until a clean shutdown, and the active segment is never compacted. To make
 # the changelog compactable, restart twice and write more lines in between.
 MORE=$((RECORDS + 4000))
-broker_restart && (word_count generate "$RECORDS" $MORE 2) >>"$WORK/log" 2>&1 || die "more lines cannot be written"
+{ broker_restart && (word_count generate "$RECORDS" $MORE 2) >>"$WORK/log" 2>&1; } || die "more lines cannot be written"
 ( word_count check $MORE "${CHECK_TIMEOUT:-600}" ) >"$WORK/verdict" 2>>"$WORK/log" || { tail -n 1 "$WORK/verdict"; FAILED=1; }
 kill -9 "$APPLICATION"
 broker_restart || die "the broker failed to restart"

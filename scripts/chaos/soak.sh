@@ -39,6 +39,7 @@ CLASSES=$JARS/classes-$(digest "${SOURCES[@]}")
 [ -f "$JARS/.complete" ] || mvn -q -B -f "$STREAMS/pom.xml" dependency:copy-dependencies -DoutputDirectory="$JARS"
 [ -f "$CLASSES/.complete" ] || javac -d "$CLASSES" -cp "$JARS/*" "${SOURCES[@]}"
 touch "$JARS/.complete" "$CLASSES/.complete"
+# shellcheck disable=SC2031 # CARGO comes from the environment, not from the subshell above.
 [ -n "${CHECKER:-}" ] || (cd "$ROOT" && "${CARGO:-cargo}" build --quiet --release -p corelog-checker --bin check-history)
 
 export CLASSPATH="$CLASSES:$JARS/*" CHECKER=${CHECKER:-$TARGET/release/check-history}

@@ -20,7 +20,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 case ${1:-} in -h | --help) sed -n '2,/^set /{/^#/s/^# \?//p}' scripts/check/deploy.sh; exit ;; esac
-[ "$EUID" = 0 ] && command -v apt-get >/dev/null || { echo "deploy: needs root on a Debian host"; exit 77; }
+if [ "$EUID" != 0 ] || ! command -v apt-get >/dev/null; then echo "deploy: needs root on a Debian host"; exit 77; fi
 source scripts/lib/steps.sh
 source scripts/lib/conda.sh
 install_missing lintian:lintian rpmbuild:rpm rpmlint:rpmlint debootstrap:debootstrap systemd-nspawn:systemd-container \

@@ -13,7 +13,7 @@ NO_CAPABILITIES=(setpriv --no-new-privs --inh-caps=-all --ambient-caps=-all)
 [ "$EUID" = 0 ] || exec "${NO_CAPABILITIES[@]}" "${LIMITED[@]}" "$@"
 
 USER_ID=65534
-AS_USER=("${NO_CAPABILITIES[@]}" --bounding-set=-all --reuid=$USER_ID --regid=$USER_ID --clear-groups)
+AS_USER=("${NO_CAPABILITIES[@]}" --bounding-set=-all --reuid="$USER_ID" --regid="$USER_ID" --clear-groups)
 ROOT=$(cd "$(dirname "$0")/../.." && pwd -P)
 PROGRAM=$1
 [[ $PROGRAM != */* ]] || PROGRAM=$(realpath --no-symlinks "$PROGRAM")

@@ -8,7 +8,7 @@ CLIENTS=$HERE/clients
 # client NAME COMMAND...: runs a client program and counts its results. The program receives the broker address and a
 # unique run id. It prints "pass CHECK" or "FAIL CHECK: REASON" for each check, then "end".
 client() {
-  local name=$1 out=$WORK/client.out line verdict; shift
+  local name=$1 out=$WORK/client.out; shift
   echo "=== $name: $*" >>"$WORK/log"
   timeout "${CLIENT_LIMIT:-600}" "$@" "$BOOTSTRAP" "$RUN" 2>>"$WORK/log" >"$out" </dev/null
   tee -a "$WORK/log" <"$out" | sed -nE "s/^(pass|FAIL) /\1  $name: /p"
@@ -52,7 +52,7 @@ example() {
   create "$topic" 3
   timeout "${CLIENT_LIMIT:-600}" "$@" "$BOOTSTRAP" "$topic" >"$WORK/out"
   same "$(awk '$1 == "consumed" { print $2 }' "$WORK/out" | sort)" "$(seq -f order-%g 0 9)"
-  kafka $T.consumer.group.ConsumerGroupCommand --bootstrap-server "$BOOTSTRAP" --describe --group "$topic-billing" >"$WORK/out"
+  kafka "$T.consumer.group.ConsumerGroupCommand" --bootstrap-server "$BOOTSTRAP" --describe --group "$topic-billing" >"$WORK/out"
   same "$(awk -v topic="$topic" '$2 == topic { sum += $4 } END { print sum }' "$WORK/out")" 10
 }
 python_example() {

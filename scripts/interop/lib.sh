@@ -95,7 +95,7 @@ kc() { timeout "${TOOL_LIMIT:-300}" kcat -b "$BOOTSTRAP" "$@"; }
 # BROKER_CMD is a template with {data}, {port} and {cores}. OWN_BROKER is empty when testing an external broker.
 broker_responds() { kill -0 "$BROKER_PID" 2>/dev/null || { echo "the broker exited: $(tail -3 "$WORK/broker.log")"; exit 1; }; kcat -b "$BOOTSTRAP" -L -m 2 >/dev/null 2>&1; }
 broker_start() {
-  local c=${BROKER_CMD//\{data\}/$DATA_DIR}; c=${c//\{port\}/${BOOTSTRAP##*:}}; c=${c//\{cores\}/$1}
+  local c=${BROKER_CMD:?}; c=${c//\{data\}/$DATA_DIR}; c=${c//\{port\}/${BOOTSTRAP##*:}}; c=${c//\{cores\}/$1}
   echo "--- $c" >>"$WORK/broker.log"
   # shellcheck disable=SC2086 # the template is a command line
   setsid $c </dev/null >>"$WORK/broker.log" 2>&1 &

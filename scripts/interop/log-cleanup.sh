@@ -17,7 +17,13 @@ use_binary BROKER corelog release
 
 WORK=$(mktemp -d "${TMPDIR:-/tmp}/corelog-log-cleanup.XXXXXX")
 OURS=127.0.0.1:$((20000 + $$ % 20000)) KAFKA=127.0.0.1:$((20001 + $$ % 20000)) CONTROLLER=127.0.0.1:$((20002 + $$ % 20000))
-finish() { kill $(jobs -p) 2>/dev/null || true; wait 2>/dev/null || true; [ -n "${KEEP:-}" ] && echo "kept: $WORK" || rm -rf "$WORK"; }
+# shellcheck disable=SC2329 # The trap calls it.
+finish() {
+  local pid
+  for pid in $(jobs -p); do kill "$pid" 2>/dev/null || true; done
+  wait 2>/dev/null || true
+  if [ -n "${KEEP:-}" ]; then echo "kept: $WORK"; else rm -rf "$WORK"; fi
+}
 trap finish EXIT
 JAVA=(java -XX:+UseSerialGC -Xmx512m -Dorg.slf4j.simpleLogger.defaultLogLevel=error -cp "$WORK:$KAFKA_LIBS/*")
 javac -d "$WORK" -cp "$KAFKA_LIBS/*" "$ROOT/scripts/interop/log-cleanup/LogCleanup.java"
@@ -62,7 +68,11 @@ stop "$OURS_PID"; stop "$KAFKA_PID"
 failed=0
 complaints=$(find "$WORK/ours" -name '*.log' -size +0 -path '*-[0-9]*/*' | paste -sd, |
   xargs "${JAVA[@]}" org.apache.kafka.tools.DumpLogSegments --files 2>&1 | grep -vE '^Dumping|^Log starting offset|isvalid: true$' || true)
-[ -z "$complaints" ] && echo "pass  Kafka's tool reads all segments" || { failed=1; echo "FAIL  Kafka's tool reports:"; head -5 <<<"$complaints"; }
+if [ -z "$complaints" ]; then
+  echo "pass  Kafka's tool reads all segments"
+else
+  failed=1; echo "FAIL  Kafka's tool reports:"; head -5 <<<"$complaints"
+fi
 start_ours; start_kafka
 settled ours "$OURS"; settled kafka "$KAFKA"
 # records TOPIC ISOLATION NAME. In the topic `both`, retention races with compaction, so compare only unexpired records.

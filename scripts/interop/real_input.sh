@@ -46,13 +46,13 @@ real_input() {
   local writer codec reader topic
   for writer in kcat java; do for codec in $CODECS; do
     topic=real-$writer-$codec-$RUN
-    check "real input: $writer writes $codec" write $writer $topic $codec
-    for reader in kcat java; do check "real input: $reader reads $codec written by $writer" read_back $reader $topic; done
+    check "real input: $writer writes $codec" write $writer "$topic" "$codec"
+    for reader in kcat java; do check "real input: $reader reads $codec written by $writer" read_back $reader "$topic"; done
   done; done
 }
 real_input_after_restart() {
   local writer codec reader
   for writer in kcat java; do for codec in $CODECS; do for reader in kcat java; do
-    check "after kill -9: $reader reads $codec written by $writer" read_back $reader real-$writer-$codec-$RUN
+    check "after kill -9: $reader reads $codec written by $writer" read_back $reader "real-$writer-$codec-$RUN"
   done; done; done
 }

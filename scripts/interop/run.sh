@@ -38,7 +38,7 @@ if [ "${1:-}" = --kafka ]; then
   IS_KAFKA=1 BROKER_CMD="$HERE/kafka-server.sh $LIBS {data} {port} $("$ROOT/scripts/lib/free-port.py")"; shift
 fi
 if [ $# -gt 0 ]; then
-  OWN_BROKER= BOOTSTRAP=$1 DATA_DIR=${INTEROP_DATA_DIR:-}
+  OWN_BROKER='' BOOTSTRAP=$1 DATA_DIR=${INTEROP_DATA_DIR:-}
 else
   OWN_BROKER=1 BOOTSTRAP=127.0.0.1:$("$ROOT/scripts/lib/free-port.py") DATA_DIR=$WORK/data
   [ -n "$IS_KAFKA" ] || use_binary BROKER corelog release debug

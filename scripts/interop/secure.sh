@@ -20,7 +20,7 @@ secure_stop() { [ -z "${SECURE_PIDS[*]:-}" ] || kill -9 "${SECURE_PIDS[@]}" 2>/d
 
 secure_tools() {
   local as_admin=(--bootstrap-server "$BY_CERTIFICATE" --command-config "$SECURE/client-admin.properties")
-  kafka $T.TopicCommand "${as_admin[@]}" --create --topic secure
+  kafka "$T.TopicCommand" "${as_admin[@]}" --create --topic secure
   eventually 60 "$BROKER" cluster status "${as_admin[@]}" >"$WORK/out"
   want "${BY_CERTIFICATE/127.0.9.1/127.0.9.3}" "$WORK/out"
   local kcat=(kcat -b "$BY_CERTIFICATE" -t secure -X security.protocol=ssl -X "ssl.ca.location=$SECURE/ca.pem")

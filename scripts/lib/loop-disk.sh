@@ -2,7 +2,7 @@
 # on exit. Exits with status 77 if root or loop devices are unavailable.
 ROOT=$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)
 source "$ROOT/scripts/lib/binaries.sh"
-BROKER_PID= DISKS=() LOOPS=()
+BROKER_PID='' DISKS=() LOOPS=()
 
 skip() { echo "skipped: $*"; exit 77; }
 
@@ -22,7 +22,7 @@ loop_disk() {
   local device number=${#DISKS[@]}
   [ "$(id -u)" = 0 ] || skip "loop devices need root"
   WORK=${WORK:-$(mktemp -d "${TMPDIR:-/tmp}/corelog-loop.XXXXXX")}
-  truncate -s "$1" "$WORK/image$number" && mkfs.ext4 -q -F -m 0 "$WORK/image$number" || skip "there is no mkfs.ext4"
+  { truncate -s "$1" "$WORK/image$number" && mkfs.ext4 -q -F -m 0 "$WORK/image$number"; } || skip "there is no mkfs.ext4"
   device=$(losetup -f --show "$WORK/image$number" 2>/dev/null) || skip "there are no loop devices"
   LOOP=${device#/dev/} DISK=$WORK/disk$number
   LOOPS+=("$LOOP")

@@ -7,7 +7,7 @@ for package in prometheus promtool; do
   command -v $package >/dev/null && continue
   mkdir -p "$PROMETHEUS_DIR"
   (
-    cd "$PROMETHEUS_DIR"
+    cd "$PROMETHEUS_DIR" || exit 1
     root=; [ "$(id -u)" = 0 ] || root=sudo
     apt-get download -qq $package 2>/dev/null || { $root apt-get update -qq && apt-get download -qq $package; }
     dpkg -x $package*.deb . && rm $package*.deb

@@ -6,12 +6,13 @@ WEB_TOOLS=(playwright==1.66.1 schemathesis==4.32.5 hypothesis==6.179.0 confluent
 if [ "$(cat "$VENV/installed" 2>/dev/null)" != "${WEB_TOOLS[*]}" ]; then
   rm -rf "$VENV"; mkdir -p "$(dirname "$VENV")"
   if ! python3 -m venv "$VENV" 2>/dev/null; then
-    root=; [ "$(id -u)" = 0 ] || root=sudo
-    $root apt-get update -qq && $root apt-get install -y -qq python3-venv >/dev/null
+    sudo=; [ "$(id -u)" = 0 ] || sudo=sudo
+    $sudo apt-get update -qq && $sudo apt-get install -y -qq python3-venv >/dev/null
     python3 -m venv "$VENV"
   fi
   "$VENV/bin/pip" install --quiet --disable-pip-version-check "${WEB_TOOLS[@]}"
   echo "${WEB_TOOLS[*]}" >"$VENV/installed"
 fi
+# shellcheck disable=SC2034 # The sourcing script uses it.
 PYTHON=$VENV/bin/python
 export PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$ROOT/scripts/lib

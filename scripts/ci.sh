@@ -12,9 +12,11 @@ cd "$(dirname "$0")/.." || exit 1
 source scripts/lib/steps.sh
 # CI builds a clean checkout once, so incremental state would never be reused.
 export CARGO_INCREMENTAL=0
+# One codegen unit avoids optimizing generic code several times.
+export CARGO_PROFILE_DEV_CODEGEN_UNITS=1
 # Without io_uring, the tests that need it would be skipped.
 export REQUIRE_IO_URING=1
-# The scripts use the binaries that the step `test` builds. nightly.sh runs them on the optimized build.
+# The scripts use the binaries that the step `optimize` builds. nightly.sh runs them on the release build.
 BINARIES=$(realpath -m "${BINARIES:-${CARGO_TARGET_DIR:-target}/debug}")
 export BROKER=$BINARIES/corelog LOADGEN=$BINARIES/loadgen
 
@@ -26,8 +28,12 @@ step_format() { "$CARGO" fmt --all --check; }
 step_lint_scripts() { scripts/check/lint-scripts.sh; }
 step_test() { test_unprivileged --workspace; }
 LONG_TESTS=(--no-fail-fast -- --ignored --skip manual_)
-step_long_tests() { test_unprivileged --workspace --exclude corelog-simulation --tests "${LONG_TESTS[@]}"; }
-step_long_simulations() { test_unprivileged --workspace --test simulation "${LONG_TESTS[@]}"; }
+step_long_unit_tests() { test_unprivileged --workspace --lib --bins "${LONG_TESTS[@]}"; }
+# The long tests and the scripts save more time with optimized libraries than the optimization takes. This has the
+# settings of the profile `sim`, but reuses the dependencies that the step `test` has built.
+test_optimized() { CARGO_PROFILE_DEV_OPT_LEVEL=2 test_unprivileged --workspace "$@"; }
+step_optimize() { test_optimized --test '*' --no-run; }
+step_long_tests() { test_optimized --test '*' "${LONG_TESTS[@]}"; }
 # All other steps compile the crates with the features that the tests enable.
 step_check() { "$CARGO" check --workspace; }
 step_clippy() { "$CARGO" clippy --workspace --all-targets -- -D warnings; }
@@ -60,9 +66,14 @@ for name in "$@"; do
   if [ "$name" = scripts ]; then run_steps "${QUIET_SCRIPTS[@]}" "${OTHER_SCRIPTS[@]}"; else run_steps "$name"; fi
 done
 if [ $# = 0 ]; then
-  run_steps packages format lint-scripts test long-tests "${QUIET_SCRIPTS[@]}"
+  run_steps packages format lint-scripts
+  # Neither build keeps all CPUs busy, and many tests wait, so the models take the idle time.
+  run_steps_in_background quick-models
+  run_steps test long-unit-tests optimize long-tests
+  wait
+  run_steps "${QUIET_SCRIPTS[@]}"
   # The remaining client tests mostly wait, so the CPU-bound steps run at the same time.
-  run_steps_in_background long-simulations clippy doc check quick-models
+  run_steps_in_background clippy doc check
   run_steps "${OTHER_SCRIPTS[@]}"
 fi
 report

@@ -23,7 +23,7 @@ source scripts/lib/steps.sh
 source scripts/lib/conda.sh
 export CARGO_INCREMENTAL=0 CARGO_PROFILE_SIM_CODEGEN_UNITS=1 REQUIRE_IO_URING=1
 
-ALL_STEPS=(deny advisories models strict-tests optimized planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds
+ALL_STEPS=(deny advisories models strict-tests release-scripts planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds
   combined-seeds mirror-seeds schema-seeds large-failover requests http-requests http-api fuzz faults kill9 kill-streams
   flink burrow mirror rolling power-cut large-machines old-kernel aarch64 many-cpus no-io-uring epoll log-cleanup cli
   explain avro-compatibility workflows deploy soak)
@@ -69,7 +69,7 @@ step_models() { scripts/check/models.sh; }
 # In an optimized build, the limits on CPU time and stack size are not scaled.
 step_strict_tests() { test_both_tiers; }
 # The script steps of ci.sh, on the release build.
-step_optimized() {
+step_release_scripts() {
   build_release
   local binaries=${CARGO_TARGET_DIR:-target}/release
   scripts/check/planted-absent.sh "$binaries/corelog"

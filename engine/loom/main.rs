@@ -141,6 +141,7 @@ fn a_message_wakes_a_sleeping_core() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_messages_of_two_cores_arrive_once_and_in_order() {
     bounded_model(2, || {
         let mut cores = mailboxes(3);

@@ -581,6 +581,7 @@ fn run_bad_file_cases() -> Vec<String> {
 }
 
 #[test]
+#[ignore = "long"]
 fn bad_file_affects_only_its_partition() {
     init_logging();
     let failures = run_bad_file_cases();
@@ -608,6 +609,7 @@ fn every() -> u64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_error_at_any_operation_loses_nothing() {
     init_logging();
     let failures =

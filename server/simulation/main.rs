@@ -264,6 +264,7 @@ seeded_tests!(mod cluster_seeds {
 });
 
 #[test]
+#[ignore = "long"]
 fn seeds_are_deterministic() {
     assert_eq!(replicated::run_three_brokers(7).trace, replicated::run_three_brokers(7).trace, "seed 7 of a cluster");
     for seed in [7, 8] {

@@ -429,6 +429,7 @@ fn seeds() -> std::ops::Range<u64> {
 }
 
 #[test]
+#[ignore = "long"]
 fn authorization_follows_current_acls() {
     crate::init_logging();
     for seed in seeds() {

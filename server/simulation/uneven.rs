@@ -537,11 +537,13 @@ fn check_latency(seeds: u64, abuse_bits: u64) {
 }
 
 #[test]
+#[ignore = "long"]
 fn small_requests_stay_fast_despite_abusive_clients() {
     check_latency(2, 5);
 }
 
 #[test]
+#[ignore = "long"]
 fn small_requests_stay_fast_despite_many_slow_clients() {
     check_latency(2, 9);
 }

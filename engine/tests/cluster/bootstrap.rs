@@ -162,6 +162,7 @@ fn run_seed(seed: u64) {
 }
 
 #[test]
+#[ignore = "long"]
 fn exactly_one_cluster_is_bootstrapped() {
     assert_eq!(failing_seeds(seeds(5_000), run_seed).collect::<Vec<_>>(), [0u64; 0]);
 }

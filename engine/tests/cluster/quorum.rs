@@ -354,11 +354,13 @@ fn run_seed(seed: u64) {
 }
 
 #[test]
+#[ignore = "long"]
 fn acknowledged_changes_survive_faults() {
     assert_eq!(failing_seeds(seeds(24), run_seed).collect::<Vec<_>>(), [0u64; 0]);
 }
 
 #[test]
+#[ignore = "long"]
 fn runs_are_deterministic_and_make_progress() {
     let runs: Vec<_> = (0..4).map(run_and_count).collect();
     assert_eq!(runs, (0..4).map(run_and_count).collect::<Vec<_>>());
@@ -381,6 +383,7 @@ fn killed_node_fails_over_before_lease_expiry_and_rejoins() {
 }
 
 #[test]
+#[ignore = "long"]
 fn acknowledged_change_survives_power_loss_and_failover() {
     for seed in 0..24 {
         let mut cluster = Cluster::healthy(seed);
@@ -464,6 +467,7 @@ fn requests_time_out_before_bootstrap() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_node_that_cannot_write_metadata_is_fenced_until_it_can() {
     let mut cluster = Cluster::healthy(1);
     let active = cluster.active().expect("a healthy cluster has an active controller");
@@ -643,6 +647,7 @@ fn one_voter_becomes_three_and_leaves() {
 }
 
 #[test]
+#[ignore = "long"]
 fn snapshot_limits_log_size_and_catches_up_lagging_voter() {
     let mut cluster = Cluster::healthy(0);
     let (active, away) =

@@ -93,6 +93,7 @@ fn short_run_with_clock_behind_does_not_expire_records() {
 
 /// No records are lost if the clock is corrected within an hour. After that, the broker trusts the clock.
 #[test]
+#[ignore = "long"]
 fn clock_jump_across_restart_is_trusted_after_an_hour() {
     for is_corrected in [true, false] {
         let world = Rc::new(World::new(1, Faults::none()));

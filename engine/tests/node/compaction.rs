@@ -525,6 +525,7 @@ fn compaction_with_retention_leaks_no_files() {
 }
 
 #[test]
+#[ignore = "long"]
 fn compacted_logs_have_the_latest_value_of_each_key() {
     let setting = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let (first, seeds) = (setting("SEED").unwrap_or(0), setting("SEEDS").unwrap_or(50));

@@ -302,22 +302,26 @@ fn a_clean_stop_leaves_segments_that_end_with_their_last_batch() {
 }
 
 #[test]
+#[ignore = "long"]
 fn corruption_after_clean_stop_is_reported_and_contained() {
     check(&write_snapshot(1, true, LARGE), true);
 }
 
 #[test]
+#[ignore = "long"]
 fn corruption_after_compaction_is_reported_and_contained() {
     check(&compacted(write_snapshot(1, true, LARGE)), true);
 }
 
 #[test]
+#[ignore = "long"]
 fn corruption_after_kill_is_reported_and_contained() {
     check(&with_undrained_batches(write_snapshot(1, false, LARGE), 12), false);
 }
 
 /// No file follows the newest journal file, so its loss could be mistaken for a torn write.
 #[test]
+#[ignore = "long"]
 fn lost_or_truncated_journal_file_is_reported() {
     let mut lost = 0;
     // Vary whether the journal ends in its first file or a later one.

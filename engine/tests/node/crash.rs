@@ -163,6 +163,7 @@ fn run_seed(seed: u64, crashes: u64) -> (usize, u64) {
 }
 
 #[test]
+#[ignore = "long"]
 fn acknowledged_records_survive_crashes() {
     let seeds = std::env::var("SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(40);
     let first = std::env::var("SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
@@ -172,6 +173,7 @@ fn acknowledged_records_survive_crashes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_same_seed_gives_the_same_trace() {
     assert_eq!(run_seed(7, 2), run_seed(7, 2));
 }
@@ -225,6 +227,7 @@ fn partition_directories(run: &CrashTest) -> usize {
 
 /// If an operator deletes the journal or metadata directory, the broker must not delete the partitions as well.
 #[test]
+#[ignore = "long"]
 fn partitions_are_kept_when_journal_or_metadata_is_lost() {
     for lost in ["@journal", "@metadata"] {
         let world = World::new(1, Faults::none());

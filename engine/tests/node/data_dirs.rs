@@ -87,6 +87,7 @@ fn disk_is_retired_and_removed() {
 
 /// After an interrupted startup, the new journals may hold none or only part of the retired disk's journal.
 #[test]
+#[ignore = "long"]
 fn disk_cannot_be_removed_after_interrupted_journal_recovery() {
     let mut rejected = 0;
     for (crash_after, shards) in (0..60).flat_map(|step| [(step * 4, 2), (step * 4, 3)]) {
@@ -297,6 +298,7 @@ fn partition_moves_and_reports_its_directory() {
 
 /// Data must not count as durable after a failed flush, including the flush that seals a segment for a move.
 #[test]
+#[ignore = "long"]
 fn a_move_that_meets_an_error_loses_nothing() {
     for nth in 0..40 {
         let world = Rc::new(World::new(nth, Faults::none()));

@@ -187,6 +187,7 @@ fn limit_below_the_fixed_part_stops_only_a_new_node() {
 
 /// Other programs also use space on the disk.
 #[test]
+#[ignore = "long"]
 fn full_disk_below_limit_deletes_only_for_new_records() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();

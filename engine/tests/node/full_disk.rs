@@ -95,6 +95,7 @@ fn retention_frees_space_after_restart_on_full_disk() {
 
 /// A checkpoint stores about 200 bytes per producer, in two copies.
 #[test]
+#[ignore = "long"]
 fn retention_frees_space_with_large_checkpoints() {
     for is_restarted in [false, true] {
         check_retention_frees_space(is_restarted, 14_000);
@@ -192,6 +193,7 @@ fn interrupted_startups_do_not_accumulate_files() {
 }
 
 #[test]
+#[ignore = "long"]
 fn startup_reserve_is_restored_on_full_disk() {
     for seed in 0..20 {
         let world = Rc::new(World::new(seed, Faults::none()));
@@ -244,6 +246,7 @@ impl Broker {
 }
 
 #[test]
+#[ignore = "long"]
 fn groups_go_on_committing_on_a_full_disk() {
     for seed in 0..6 {
         let world = Rc::new(World::new(seed, Faults::none()));
@@ -278,6 +281,7 @@ fn groups_go_on_committing_on_a_full_disk() {
 /// Another program takes all free space, and producers write until they are rejected. The journals then have to be
 /// reused many times.
 #[test]
+#[ignore = "long"]
 fn groups_go_on_committing_after_another_program_fills_the_disk() {
     for (seed, journal_bypass) in [(0, BypassPolicy::AUTO), (1, BypassPolicy::Off), (2, BypassPolicy::AUTO)] {
         let world = Rc::new(World::new(seed, Faults::none()));
@@ -382,6 +386,7 @@ impl Broker {
 }
 
 #[test]
+#[ignore = "long"]
 fn producers_leave_headroom_on_each_disk() {
     for seed in 0..4 {
         let world = Rc::new(World::new(seed, Faults::none()));
@@ -420,6 +425,7 @@ fn producers_leave_headroom_on_each_disk() {
 
 /// Partitions on the full disk must not block checkpoints, or the journal would fill up.
 #[test]
+#[ignore = "long"]
 fn externally_filled_disk_blocks_only_its_partitions() {
     for seed in 0..4 {
         let world = Rc::new(World::new(seed, Faults::none()));

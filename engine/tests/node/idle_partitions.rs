@@ -16,6 +16,7 @@ const PARTITIONS: i32 = 2_000;
 const MAX_AT_ONCE: usize = 256;
 
 #[test]
+#[ignore = "long"]
 fn a_checkpoint_gives_segments_to_few_idle_partitions_at_a_time() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();

@@ -197,6 +197,7 @@ fn lost_device_is_replaced_with_accept_loss() {
 }
 
 #[test]
+#[ignore = "long"]
 fn adoption_and_retirement_are_crash_safe() {
     for (before, change) in [(plain(), separate("/fast")), (separate("/fast"), retiring("/fast"))] {
         for round in 0.. {

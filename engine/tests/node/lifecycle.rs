@@ -685,6 +685,7 @@ fn planted_bugs_are_found() {
 }
 
 #[test]
+#[ignore = "long"]
 fn logs_match_reference_model() {
     let setting = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
     let (first, seeds) = (setting("SEED").unwrap_or(0), setting("SEEDS").unwrap_or(SEEDS));

@@ -529,6 +529,7 @@ fn truncation_survives_corrupt_commit_group() {
 
 /// Truncation T4, T6 and T10: a truncation is atomic, and durable once acknowledged.
 #[test]
+#[ignore = "long"]
 fn truncation_is_atomic_under_power_loss() {
     let mut ends = BTreeMap::new();
     for seed in 0..200 {

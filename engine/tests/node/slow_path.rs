@@ -64,6 +64,7 @@ async fn check_ordering(core: Core) {
 }
 
 #[test]
+#[ignore = "long"]
 fn slow_decompression_delays_only_its_own_connection() {
     for seed in 0..20 {
         let world = World::new(seed, Faults::none());

@@ -337,6 +337,7 @@ fn run_seed(seed: u64) -> [usize; 3] {
 }
 
 #[test]
+#[ignore = "long"]
 fn transactions_are_atomic_across_crashes() {
     let seeds = std::env::var("SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(6);
     let first = std::env::var("SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);

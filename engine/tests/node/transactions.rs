@@ -336,6 +336,7 @@ fn lost_transaction_index_is_rebuilt_identically() {
 }
 
 #[test]
+#[ignore = "long"]
 fn corruption_never_exposes_aborted_records() {
     for seed in 0..100 {
         let world = Rc::new(World::new(seed, Faults::none()));

@@ -177,6 +177,7 @@ fn hard_link_keeps_its_content() {
 }
 
 #[test]
+#[ignore = "long"]
 fn crash_leaves_no_shortened_segment_and_startup_empties_the_trash() {
     let mut with_leftovers = 0;
     for operations in 0..40 {

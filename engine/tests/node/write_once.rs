@@ -133,6 +133,7 @@ fn broker_with_slow_disk(partitions: i32) -> Broker {
 
 /// The loads are one shard's half of loadgen's `throughput`, `release-gate` and `keyed`.
 #[test]
+#[ignore = "long"]
 fn saturated_disk_gets_each_byte_once() {
     for (partitions, in_flight, batch_bytes, budget) in
         [(6, 90, LARGE, 1.15), (50, 500, LARGE, 1.15), (24, 480, 16_000, 1.25)]
@@ -147,6 +148,7 @@ fn saturated_disk_gets_each_byte_once() {
 
 /// The load is loadgen's `many-partitions`, with as many partitions per byte of the drain window.
 #[test]
+#[ignore = "long"]
 fn many_partitions_are_written_twice_with_few_and_evenly_spread_flushes() {
     let broker = broker_with_slow_disk(290);
     let load = Load::start(&broker, 290, 580, 4_000);
@@ -234,6 +236,7 @@ fn startup_copies_no_extents() {
 }
 
 #[test]
+#[ignore = "long"]
 fn checkpoints_limit_the_extents_that_startup_reads() {
     let broker = broker_with_slow_disk(2);
     let load = Load::start(&broker, 2, 40, LARGE);

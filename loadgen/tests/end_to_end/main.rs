@@ -117,6 +117,7 @@ fn assert_failure(result: &Value, message: &str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_million_intact_records_pass() {
     let lab = Lab::new(State::default());
     let result = lab.run(&format!("{RUN} {MILLION}"), 0);
@@ -127,6 +128,7 @@ fn a_million_intact_records_pass() {
 }
 
 #[test]
+#[ignore = "long"]
 fn one_bad_record_in_a_million_fails_the_run() {
     for (fault, record, message) in [
         (Fault::Drop, 0, "offset 0: 1 records are missing"),
@@ -143,6 +145,7 @@ fn one_bad_record_in_a_million_fails_the_run() {
 }
 
 #[test]
+#[ignore = "long"]
 fn losing_the_last_record_of_a_million_fails_the_run() {
     let result = Lab::with_fault(Fault::Drop, 999_999).run(&format!("{RUN} {MILLION} --timeout 8s"), 1);
     assert_failure(&result, "received 999999 of 1000000");

@@ -207,6 +207,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn large_allocations_are_released_immediately() {
         let _guard = TEST_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         let before = resident_bytes();

@@ -203,6 +203,7 @@ pub(crate) fn failures_with_bug(bug: engine_runtime::planted::Bug) -> Vec<String
 }
 
 #[test]
+#[ignore = "long"]
 fn start_on_full_disk_serves_requests_that_need_no_space() {
     init_logging();
     let failures = fill_disks(|| {});

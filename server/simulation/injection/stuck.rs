@@ -135,6 +135,7 @@ fn write_with_many_stuck_partitions() -> Result<(), String> {
 }
 
 #[test]
+#[ignore = "long"]
 fn unwritable_partitions_do_not_block_others() {
     init_logging();
     assert_eq!(write_with_many_stuck_partitions(), Ok(()));

@@ -65,12 +65,14 @@ fn check_retention_after_move(journal_bypass: BypassPolicy, skew_ms: i64, afterw
 }
 
 #[test]
+#[ignore = "long"]
 fn moved_records_keep_their_age_across_a_crash_and_skewed_clocks() {
     check_retention_after_move(BypassPolicy::Off, 50_000, restart);
     check_retention_after_move(BypassPolicy::MinBatch(1), -50_000, restart);
 }
 
 #[test]
+#[ignore = "long"]
 fn moved_records_keep_their_age_when_the_clock_jumps() {
     check_retention_after_move(BypassPolicy::Off, 0, |broker| broker.world.jump_wall_clock(broker.broker, 3_600_000));
 }
@@ -106,6 +108,7 @@ fn check_throttle(leaders: &[&'static [i32]], side: [&'static str; 2], broker: &
 }
 
 #[test]
+#[ignore = "long"]
 fn leader_throttle_holds_for_the_whole_broker() {
     let side = ["leader.replication.throttled.replicas", "leader.replication.throttled.rate"];
     check_throttle(&[&[1]], side, "1");
@@ -113,6 +116,7 @@ fn leader_throttle_holds_for_the_whole_broker() {
 }
 
 #[test]
+#[ignore = "long"]
 fn follower_throttle_holds_for_the_sum_of_its_leaders() {
     let side = ["follower.replication.throttled.replicas", "follower.replication.throttled.rate"];
     check_throttle(&[&[1]], side, "3");

@@ -147,6 +147,7 @@ fn assert_transaction_has_ended(client: &ScenarioClient<'_>) {
 
 /// Compaction keeps a producer's last batch without its records, and removes the marker after it.
 #[test]
+#[ignore = "long"]
 fn emptied_batch_opens_no_transaction_on_a_new_replica() {
     with_three_idle(1, Topic::Keyed, |cluster, clients, _| {
         let client = ScenarioClient { cluster, clients, partition_id: (Topic::Keyed, 0) };
@@ -162,6 +163,7 @@ fn emptied_batch_opens_no_transaction_on_a_new_replica() {
 
 /// Compaction K3: a leader that never had the aborted records still counts the removal of their marker.
 #[test]
+#[ignore = "long"]
 fn aborted_records_stay_hidden_if_a_new_replica_removes_their_marker() {
     with_three_idle(1, Topic::Keyed, |cluster, clients, nemesis| {
         let client = ScenarioClient { cluster, clients, partition_id: (Topic::Keyed, 0) };
@@ -239,16 +241,19 @@ fn replica_elected_after_crash_does_not_resurrect_deleted_keys() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replicas_converge_after_partial_replica_is_elected() {
     elect_partial_replica();
 }
 
 #[test]
+#[ignore = "long"]
 fn follower_serves_nothing_until_known_complete() {
     read_follower_after_crash();
 }
 
 #[test]
+#[ignore = "long"]
 fn transaction_ends_even_if_marker_is_compacted_away() {
     miss_a_commit_marker();
 }

@@ -108,6 +108,7 @@ fn has_same_batches(before: &[u8], now: &[u8]) -> bool {
 }
 
 #[test]
+#[ignore = "long"]
 fn corruption_is_repaired_without_the_index() {
     [Detector::Scrub, Detector::Reader, Detector::ReaderOfOpenSegment].into_iter().for_each(repair_holes);
 }
@@ -161,11 +162,13 @@ fn truncation_first_repairs_earlier_corruption() {
 }
 
 #[test]
+#[ignore = "long"]
 fn repair_waits_for_a_stopped_replica_and_logs_one_summary() {
     check_repair_log(false);
 }
 
 #[test]
+#[ignore = "long"]
 fn repair_is_called_impossible_only_after_all_replicas_answered() {
     check_repair_log(true);
 }

@@ -156,11 +156,13 @@ pub(crate) fn decommission_without_space() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_decommission_that_does_not_fit_is_refused() {
     decommission_without_space();
 }
 
 #[test]
+#[ignore = "long"]
 fn a_partition_that_outgrows_its_target_deletes_nothing_there() {
     run(&[1, 2], |it| {
         it.fill(OWN, &[2, 1], 5 * MIB / 2);
@@ -176,6 +178,7 @@ fn a_partition_that_outgrows_its_target_deletes_nothing_there() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_reassignment_waits_for_space() {
     run(&[2], |it| {
         it.fill(OWN, &[2], 4 * MIB);
@@ -190,6 +193,7 @@ fn a_reassignment_waits_for_space() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_paused_reassignment_is_reverted_when_producers_need_its_space() {
     run(&[2], |it| {
         it.fill(OWN, &[2], 2 * MIB);
@@ -216,16 +220,19 @@ fn fill_with_tiered_records(replicas: &'static [i32]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leader_seals_uploads_and_evicts_before_it_deletes_records() {
     fill_with_tiered_records(&[2]);
 }
 
 #[test]
+#[ignore = "long"]
 fn a_follower_has_its_leader_upload_before_it_deletes_records() {
     fill_with_tiered_records(&[3, 2]);
 }
 
 #[test]
+#[ignore = "long"]
 fn a_tiered_partition_moves_to_a_broker_that_is_smaller_than_its_local_log() {
     run(&[2], |it| {
         it.tier();
@@ -238,6 +245,7 @@ fn a_tiered_partition_moves_to_a_broker_that_is_smaller_than_its_local_log() {
 }
 
 #[test]
+#[ignore = "long"]
 fn records_are_deleted_only_after_uploads_have_failed_for_a_while() {
     run(&[2], |it| {
         it.tier();
@@ -255,6 +263,7 @@ fn records_are_deleted_only_after_uploads_have_failed_for_a_while() {
 
 /// The leader's only segment ends with records that cannot be committed until the follower has evicted its own.
 #[test]
+#[ignore = "long"]
 fn a_full_follower_that_the_partition_needs_evicts_the_committed_records() {
     run(&[2], |it| {
         let follower = it.broker(2);
@@ -275,6 +284,7 @@ fn a_full_follower_that_the_partition_needs_evicts_the_committed_records() {
 
 /// The follower reaches its limit in the middle of an append, while it is outside the ISR.
 #[test]
+#[ignore = "long"]
 fn a_needed_follower_catches_up_with_more_uncommitted_records_than_it_can_hold() {
     run(&[2], |it| {
         it.tier();

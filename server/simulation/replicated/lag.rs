@@ -140,6 +140,7 @@ impl Timeline<'_> {
 }
 
 #[test]
+#[ignore = "long"]
 fn ages_ignore_timestamps_and_survive_restarts() {
     with_timeline(Topic::Kept, &[2], |timeline, _| {
         timeline.produce_and_wait(&[1; 30]);
@@ -156,6 +157,7 @@ fn ages_ignore_timestamps_and_survive_restarts() {
 }
 
 #[test]
+#[ignore = "long"]
 fn ages_survive_a_leader_change_and_reach_a_new_replica() {
     with_timeline(Topic::Kept, &[2, 1], |timeline, _| {
         let cluster = timeline.client.cluster;
@@ -181,6 +183,7 @@ fn ages_survive_a_leader_change_and_reach_a_new_replica() {
 }
 
 #[test]
+#[ignore = "long"]
 fn truncated_offsets_get_the_times_of_their_new_records() {
     with_timeline(Topic::Risky, &[2, 3], |timeline, nemesis| {
         let brokers = timeline.client.cluster.brokers();
@@ -214,6 +217,7 @@ fn ages_follow_a_correction_of_the_clock() {
 }
 
 #[test]
+#[ignore = "long"]
 fn compaction_gaps_are_not_unconsumed_records() {
     with_timeline(Topic::Keyed, &[2, 1], |timeline, _| {
         for keys in [&[1][..], &[2, 3], &[1, 3]] {
@@ -230,6 +234,7 @@ fn compaction_gaps_are_not_unconsumed_records() {
 }
 
 #[test]
+#[ignore = "long"]
 fn markers_and_aborted_records_do_not_count_but_open_transactions_do() {
     with_timeline(Topic::Keyed, &[2], |timeline, _| {
         let (cluster, clients) = (timeline.client.cluster, timeline.client.clients);
@@ -258,6 +263,7 @@ fn markers_and_aborted_records_do_not_count_but_open_transactions_do() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_coordinator_alone_publishes_lag_trend_and_deleted_records() {
     with_timeline(Topic::Short, &[2], |timeline, _| {
         timeline.client.set_config(TOPIC_RESOURCE, "short", "retention.bytes", "-1");
@@ -293,6 +299,7 @@ fn the_coordinator_alone_publishes_lag_trend_and_deleted_records() {
 }
 
 #[test]
+#[ignore = "long"]
 fn lag_without_a_commit_survives_the_loss_of_the_leader_and_the_coordinator() {
     with_timeline(Topic::Kept, &[2], |timeline, nemesis| {
         let brokers = timeline.client.cluster.brokers();

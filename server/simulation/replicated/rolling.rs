@@ -68,6 +68,7 @@ fn seconds_until_leaders_return(cluster: &Cluster, clients: &Rc<Clients>, broker
 }
 
 #[test]
+#[ignore = "long"]
 fn preferred_leaders_return_soon_after_each_restart() {
     with_cluster(1, 1, &[RARE_REBALANCE], |cluster, clients| {
         let restart = |broker: &Broker| {
@@ -80,6 +81,7 @@ fn preferred_leaders_return_soon_after_each_restart() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_broker_that_keeps_failing_waits_longer_for_its_leaders() {
     with_cluster(1, 1, &[RARE_REBALANCE], |cluster, clients| {
         clients.stop();
@@ -99,6 +101,7 @@ fn a_broker_that_keeps_failing_waits_longer_for_its_leaders() {
 }
 
 #[test]
+#[ignore = "long"]
 fn disks_are_replaced_in_turn_and_the_old_disks_come_back() {
     for seed in 0..3 {
         with_cluster(seed, 1, &[AUTOMATIC], |cluster, _| {
@@ -115,6 +118,7 @@ fn disks_are_replaced_in_turn_and_the_old_disks_come_back() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_voter_with_an_empty_disk_is_not_in_sync_without_the_setting() {
     with_cluster(1, 1, &[], |cluster, _| {
         let broker = &cluster.brokers()[1];
@@ -128,6 +132,7 @@ fn a_voter_with_an_empty_disk_is_not_in_sync_without_the_setting() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_emptied_data_directory_is_copied_again_even_if_startup_is_interrupted() {
     for seed in 0..6 {
         with_cluster(seed, 2, &[AUTOMATIC], |cluster, _| {

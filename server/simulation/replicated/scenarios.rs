@@ -85,6 +85,7 @@ pub(super) fn run_scenario(
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leader_whose_disk_is_full_hands_over() {
     with_three(3, &[Topic::Kept], |cluster, clients, nemesis| {
         let end = || clients.known.borrow().end(KEPT);
@@ -101,6 +102,7 @@ fn a_leader_whose_disk_is_full_hands_over() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_coordinator_whose_disk_is_full_hands_over() {
     // Every coordinator record contains the id, so a long one quickly fills the memory reserved for internal records on
     // a full disk.
@@ -150,6 +152,7 @@ async fn init_producer_id(router: &mut Router, id: &str) -> Option<i32> {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_broker_whose_disk_hangs_sends_clients_elsewhere_once_others_lead() {
     with_three(3, &[Topic::Kept], |cluster, clients, nemesis| {
         let leader_by = |queried: i32| {
@@ -179,6 +182,7 @@ fn a_broker_whose_disk_hangs_sends_clients_elsewhere_once_others_lead() {
 }
 
 #[test]
+#[ignore = "long"]
 fn groups_commit_while_all_disks_are_full() {
     // Producers must leave 2% of a disk free. Make the disk small from the start, because space already granted is not
     // taken back.
@@ -201,6 +205,7 @@ fn groups_commit_while_all_disks_are_full() {
 }
 
 #[test]
+#[ignore = "long"]
 fn leader_restarted_below_min_isr_keeps_high_watermark() {
     with_three(1, &[Topic::Short], |cluster, clients, nemesis| {
         let partition_id = (Topic::Short, 0);
@@ -228,6 +233,7 @@ fn leader_restarted_below_min_isr_keeps_high_watermark() {
 }
 
 #[test]
+#[ignore = "long"]
 fn log_start_offset_from_before_an_unclean_election_hides_no_later_record() {
     with_three_idle(1, Topic::Risky, |cluster, clients, nemesis| {
         let partition_id = (Topic::Risky, 0);
@@ -255,6 +261,7 @@ fn log_start_offset_from_before_an_unclean_election_hides_no_later_record() {
 }
 
 #[test]
+#[ignore = "long"]
 fn broker_restored_from_live_disk_copy_is_not_electable() {
     with_three(3, &[Topic::Kept], |cluster, _, _| {
         let [copied, voter, _] = cluster.brokers() else { unreachable!("the cluster has three brokers") };
@@ -312,6 +319,7 @@ pub(crate) fn resume_deposed_coordinator() {
 }
 
 #[test]
+#[ignore = "long"]
 fn resumed_coordinator_does_not_serve_stale_state() {
     resume_deposed_coordinator();
 }
@@ -339,6 +347,7 @@ pub(crate) fn commit_empty_txn_at_isolated_coordinator() {
 }
 
 #[test]
+#[ignore = "long"]
 fn isolated_coordinator_returns_no_fatal_producer_error() {
     commit_empty_txn_at_isolated_coordinator();
 }
@@ -436,6 +445,7 @@ fn lagging_node_does_not_create_an_internal_topic_with_stale_acls() {
 /// librdkafka has up to five batches in flight. If one after the first gets OUT_OF_ORDER_SEQUENCE_NUMBER, a
 /// transactional producer must abort.
 #[test]
+#[ignore = "long"]
 fn batch_after_failed_verification_gets_retriable_error() {
     let prepare = |cluster: &Cluster, clients: &Clients| {
         cluster.brokers().iter().for_each(|broker| broker.resize(2 << 20, 32 << 20));

@@ -447,21 +447,25 @@ pub(crate) fn ask_an_isolated_broker() {
 }
 
 #[test]
+#[ignore = "long"]
 fn nodes_that_race_get_different_ids() {
     race_for_an_id();
 }
 
 #[test]
+#[ignore = "long"]
 fn a_compacted_id_is_not_reused() {
     compact_the_highest_id();
 }
 
 #[test]
+#[ignore = "long"]
 fn every_node_finds_a_new_id() {
     look_up_a_new_id();
 }
 
 #[test]
+#[ignore = "long"]
 fn an_isolated_broker_reports_no_schema_as_missing() {
     ask_an_isolated_broker();
 }

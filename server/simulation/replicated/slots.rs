@@ -26,6 +26,7 @@ fn state_on(broker: &Broker) -> PartitionState {
 }
 
 #[test]
+#[ignore = "long"]
 fn brokers_restart_with_other_core_counts() {
     with_three_seeded(1, 3, &[Topic::Kept], |cluster, clients, nemesis| {
         let end = || clients.known.borrow().end((Topic::Kept, 0));
@@ -38,6 +39,7 @@ fn brokers_restart_with_other_core_counts() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_replica_moves_away_and_back() {
     move_away_and_back();
 }
@@ -68,6 +70,7 @@ pub(crate) fn move_away_and_back() {
 
 /// The survivor of `force-standalone` has missed the reassignment that gave another broker its log and its slot.
 #[test]
+#[ignore = "long"]
 fn a_log_without_a_slot_becomes_a_replica_again() {
     crate::init_logging();
     let mut rng = TestRng::new(1, 0);

@@ -37,6 +37,7 @@ fn is_acknowledged(reply: &ResponseFrame) -> Result<(), ConnectionLost> {
 }
 
 #[test]
+#[ignore = "long"]
 fn deletions_that_wait_for_a_replica_hold_up_no_other_request() {
     let prepare = |cluster: &Cluster, clients: &Clients| {
         cluster.brokers().iter().for_each(|broker| broker.resize(2 << 20, 32 << 20));
@@ -76,6 +77,7 @@ fn deletions_that_wait_for_a_replica_hold_up_no_other_request() {
 }
 
 #[test]
+#[ignore = "long"]
 fn leader_with_hung_disk_hands_over_quiet_partition() {
     let [busy, quiet] = [0, 1].map(|index| (Topic::Risky, index));
     with_three_idle(1, Topic::Risky, |cluster, clients, _| {
@@ -124,6 +126,7 @@ fn leader_with_hung_disk_hands_over_quiet_partition() {
 
 /// librdkafka requests metadata only once a second while a leader is unresponsive.
 #[test]
+#[ignore = "long"]
 fn metadata_request_just_before_lease_expiry_returns_new_leader() {
     let [moving, staying] = [0, 1].map(|index| (Topic::Kept, index));
     with_three_idle(1, Topic::Kept, |cluster, clients, _| {
@@ -171,6 +174,7 @@ fn metadata_request_just_before_lease_expiry_returns_new_leader() {
 }
 
 #[test]
+#[ignore = "long"]
 fn voter_with_hung_disk_turns_clients_away_even_if_not_a_leader() {
     let prepare = |_: &Cluster, clients: &Clients| clients.stop();
     run_scenario(1, 3, &[Topic::Kept], prepare, |cluster, clients, _| {
@@ -197,11 +201,13 @@ fn voter_with_hung_disk_turns_clients_away_even_if_not_a_leader() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_broker_whose_disk_hangs_follows_the_metadata_past_a_deletion() {
     delete_topic_on_hung_disk(false);
 }
 
 #[test]
+#[ignore = "long"]
 fn a_broker_whose_disk_hangs_follows_the_metadata_past_a_recreation() {
     delete_topic_on_hung_disk(true);
 }
@@ -252,6 +258,7 @@ fn delete_topic_on_hung_disk(recreates: bool) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leader_that_reaches_no_follower_hands_over() {
     crate::init_logging();
     let mut rng = TestRng::new(1, 0);
@@ -281,6 +288,7 @@ fn a_leader_that_reaches_no_follower_hands_over() {
 
 /// librdkafka fails all queued records of a topic that a broker reports as unknown.
 #[test]
+#[ignore = "long"]
 fn resumed_broker_lists_topic_created_during_pause() {
     with_three_idle(1, Topic::Kept, |cluster, clients, _| {
         cluster.world.pause(cluster.brokers()[2].broker, ms(20_000));

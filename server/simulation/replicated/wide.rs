@@ -166,6 +166,7 @@ fn manual_broker_that_leads_300_000_partitions_fails_over() {
 }
 
 #[test]
+#[ignore = "long"]
 fn hung_disk_gives_up_all_partitions_at_once() {
     let wide = Wide::start(1, 1, 2, |_| {});
     let (led, followed, unreplicated) = ([&[2, 1, 3][..]; 6], [&[1, 2, 3][..]; 4], [&[2][..]; 2]);
@@ -181,6 +182,7 @@ fn hung_disk_gives_up_all_partitions_at_once() {
 }
 
 #[test]
+#[ignore = "long"]
 fn partitions_keep_a_leader_if_the_disks_of_all_replicas_hang() {
     let wide = Wide::start(1, 1, 1, |_| {});
     wide.create(&[&[2, 3][..]; 4]);
@@ -197,6 +199,7 @@ fn with_two_data_dirs(cluster: &Cluster) {
 }
 
 #[test]
+#[ignore = "long"]
 fn hung_disk_leaves_the_partitions_of_other_disks_alone() {
     let wide = Wide::start(1, 1, 2, with_two_data_dirs);
     wide.create(&[&[2, 1, 3][..]; 12]);
@@ -210,6 +213,7 @@ fn hung_disk_leaves_the_partitions_of_other_disks_alone() {
 }
 
 #[test]
+#[ignore = "long"]
 fn shard_whose_journal_fills_behind_a_hung_disk_gives_up_all_partitions() {
     let wide = Wide::start(1, 1, 1, |cluster| {
         with_two_data_dirs(cluster);
@@ -225,6 +229,7 @@ fn shard_whose_journal_fills_behind_a_hung_disk_gives_up_all_partitions() {
 }
 
 #[test]
+#[ignore = "long"]
 fn followers_with_saturated_disks_write_each_byte_once() {
     const PARTITIONS: usize = 8;
     let wide = Wide::start(1, 1, 1, |cluster| {

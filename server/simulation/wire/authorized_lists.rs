@@ -64,6 +64,7 @@ fn send<R: Request<'static> + 'static>(request: R, version: i16) -> R::Response<
 }
 
 #[test]
+#[ignore = "long"]
 fn metadata_with_topic_creation() {
     let topics = names().map(|name| MetadataRequestTopic { name: Some(name), ..Default::default() }).collect();
     let request = MetadataRequest { topics: Some(topics), allow_auto_topic_creation: true, ..Default::default() };
@@ -78,6 +79,7 @@ fn find_coordinator() {
 }
 
 #[test]
+#[ignore = "long"]
 fn delete_groups() {
     let results = send(DeleteGroupsRequest { groups_names: names().collect() }, 2).results;
     assert_eq!(results.iter().filter(|it| it.error_code == ErrorCode::GroupAuthorizationFailed.code()).count(), NAMES);

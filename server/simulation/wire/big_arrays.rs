@@ -95,6 +95,7 @@ fn create_topics() {
 }
 
 #[test]
+#[ignore = "long"]
 fn configs() {
     run_client(|mut client| async move {
         for names in many_names() {
@@ -174,6 +175,7 @@ fn lists() {
 }
 
 #[test]
+#[ignore = "long"]
 fn share_partitions() {
     run_client(|mut client| async move {
         for ids in many_ids() {

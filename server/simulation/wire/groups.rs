@@ -158,6 +158,7 @@ async fn watch(io: Io, address: std::net::SocketAddr, bounds: Rc<OffsetBounds>) 
 }
 
 #[test]
+#[ignore = "long"]
 fn acknowledged_offsets_survive_power_loss() {
     let mut commits = 0;
     for seed in 0..12 {

@@ -64,6 +64,7 @@ async fn upload_slowly(io: Io, address: SocketAddr, size: usize, bytes_per_secon
 }
 
 #[test]
+#[ignore = "long"]
 fn slow_uploads_do_not_delay_others() {
     for seed in 0..3 {
         let broker = TestBroker::with_memory(seed, MEMORY, &[]);
@@ -120,6 +121,7 @@ fn stalled_uploads_do_not_delay_others() {
 }
 
 #[test]
+#[ignore = "long"]
 fn many_slow_uploads_at_large_request_threshold_do_not_delay_small_requests() {
     for seed in 0..2 {
         TestBroker::with_memory(seed, MEMORY, &[]).run_client(|io, address| async move {
@@ -143,6 +145,7 @@ fn many_slow_uploads_at_large_request_threshold_do_not_delay_small_requests() {
 }
 
 #[test]
+#[ignore = "long"]
 fn many_fast_clients_are_all_served() {
     for seed in 0..3 {
         TestBroker::with_memory(seed, MEMORY, &[]).run_client(|io, address| async move {
@@ -192,6 +195,7 @@ async fn request_large_response_and_read_late(io: Io, address: SocketAddr, compl
 }
 
 #[test]
+#[ignore = "long"]
 fn unread_large_responses_do_not_block_others() {
     const CLIENTS: usize = 16;
     TestBroker::with_memory(1, MEMORY, &[]).run_client(|io, address| async move {
@@ -528,6 +532,7 @@ fn disconnect_while_waiting_for_memory_frees_connection_slot() {
 
 /// Each producer uploads at 2 Mbit/s.
 #[test]
+#[ignore = "long"]
 fn slow_producers_use_the_memory_that_they_have_and_are_all_served() {
     // Average over several seeds, because some producers are disconnected and start over.
     let took: Duration = (1..=4).map(serve_slow_producers).sum();

@@ -121,6 +121,7 @@ fn reader_reaches_the_end_of_a_log_without_live_keys() {
 }
 
 #[test]
+#[ignore = "long"]
 fn coordinator_loads_from_its_latest_snapshot_and_then_deletes_older_records() {
     let broker = started(256 << 20, &[], 0);
     commit(&broker, 0..500, PARTITIONS);
@@ -142,6 +143,7 @@ fn coordinator_loads_from_its_latest_snapshot_and_then_deletes_older_records() {
 }
 
 #[test]
+#[ignore = "long"]
 fn obsolete_records_take_only_a_share_of_the_disk_limit() {
     const MAX_DISK: u64 = 512 << 20;
     let broker = started(256 << 20, &[("offsets.topic.segment.bytes", "1048576")], 0);
@@ -164,6 +166,7 @@ fn obsolete_records_take_only_a_share_of_the_disk_limit() {
 }
 
 #[test]
+#[ignore = "long"]
 fn existing_producer_continues_after_a_load_beyond_the_memory_limit() {
     let broker = started(256 << 20, &[("transaction.state.log.num.partitions", "1")], 1);
     let (producer_id, producer_epoch) = broker.run_client(|io, address| async move {
@@ -228,6 +231,7 @@ async fn init_all(io: Io, address: SocketAddr, count: usize) -> Vec<(i64, i16)> 
 }
 
 #[test]
+#[ignore = "long"]
 fn a_week_of_flink_transactional_ids_fits_and_still_fences() {
     const IDS: usize = 483_840;
     let broker = started(512 << 20, &[], 1);

@@ -322,6 +322,7 @@ impl Producer {
 }
 
 #[test]
+#[ignore = "long"]
 fn transactional_ids() {
     observe(&[], |observer, mut client| async move {
         client.create_topic("t", PARTITIONS).await;
@@ -338,6 +339,7 @@ fn transactional_ids() {
 }
 
 #[test]
+#[ignore = "long"]
 fn producers() {
     observe(&[], |observer, mut client| async move {
         client.create_topic("t", PARTITIONS).await;

@@ -259,6 +259,7 @@ fn acknowledged_records_survive_restart() {
 
 /// DeleteTopics responds once the names are free. The files are removed afterwards, or at the next start after a crash.
 #[test]
+#[ignore = "long"]
 fn a_deletion_does_not_wait_for_its_files() {
     const PARTITIONS: i32 = 20;
     let value = "v".repeat(600 << 10);
@@ -360,6 +361,7 @@ fn producer_state_survives_many_producers_and_restarts() {
 }
 
 #[test]
+#[ignore = "long"]
 fn producer_state_is_evicted_at_memory_limit() {
     let broker = TestBroker::with_memory(6, 2 * MIN_MEMORY_PER_CORE, &[("producer.id.expiration.min.ms", "5000")]);
     let mut size = 0;

@@ -62,6 +62,7 @@ fn start_with(folder: &Folder, shards: usize, memory: &str, journal: &str) -> Br
 }
 
 #[test]
+#[ignore = "long"]
 fn small_requests_stay_within_their_budgets() {
     const CONNECTIONS: usize = 63;
     const DEPTH: usize = 5;
@@ -103,12 +104,14 @@ fn small_requests_stay_within_their_budgets() {
 }
 
 #[test]
+#[ignore = "long"]
 fn delivered_batch_stays_within_its_budgets() {
     check_delivery(32, "2GiB", &[("Allocations", [45.0, 90.0]), ("Messages", [4.0, 4.0])]);
 }
 
 /// Idle shards read the clock for their timers, so this count needs a broker with few shards.
 #[test]
+#[ignore = "long"]
 fn delivered_batch_stays_within_its_budget_of_clock_reads() {
     check_delivery(2, "512MiB", &[("ClockReads", [30.0, 30.0])]);
 }

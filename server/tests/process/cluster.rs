@@ -611,6 +611,7 @@ fn incomplete_bootstrap_restarts_with_two_nodes() {
 }
 
 #[test]
+#[ignore = "long"]
 fn cluster_listener_accepts_only_node_certificates() {
     let (mut cluster, certs) = (Cluster::new(40, &[0, 1, 2]), Folder::new("cluster-certs"));
     let nodes = (0..3).map(|number| format!("--node {}", cluster.client_address(number).ip())).collect::<Vec<_>>();

@@ -107,6 +107,7 @@ fn topics_are_created_changed_trimmed_and_deleted() {
 }
 
 #[test]
+#[ignore = "long"]
 fn records_are_selected_and_copied_without_loss() {
     let (_folder, _broker, cli) = single_node("commands-records");
     cli.ok("topic create a -p 3");
@@ -303,6 +304,7 @@ fn apply_shows_a_diff_and_converges() {
 }
 
 #[test]
+#[ignore = "long"]
 fn users_acls_and_quotas_take_effect() {
     let folder = Folder::new("commands-security");
     write_file(&folder, "users", "admin=first\n");

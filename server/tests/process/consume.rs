@@ -39,6 +39,7 @@ fn a_group_continues_exactly_after_the_printed_records() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_member_with_a_blocked_output_commits_what_it_has_printed() {
     let folder = Folder::new("consume-blocked");
     let (_broker, cli) = start(&folder, 1);

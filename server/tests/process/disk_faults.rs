@@ -83,6 +83,7 @@ fn nothing_is_acknowledged_after_a_failed_journal_write() {
 
 /// Regression test: the exit destroyed the scheduler's queue of runnable tasks, which then aborted the process.
 #[test]
+#[ignore = "long"]
 fn busy_broker_on_epoll_exits_cleanly_after_a_disk_failure() {
     for number in 30..40 {
         let folder = Folder::new("busy-exit");
@@ -125,6 +126,7 @@ fn with_failing_flush(folder: &Folder, number: usize) -> Option<(Exited, usize)>
 }
 
 #[test]
+#[ignore = "long"]
 fn a_failed_flush_ends_the_process_and_loses_nothing() {
     let mut injected = 0;
     for number in 1..100 {

@@ -276,6 +276,7 @@ fn throttle(cli: &Cli, topic: &str, node: i32) {
 }
 
 #[test]
+#[ignore = "long"]
 fn brokers_fail_and_return() {
     let mut cluster = brokers(110, 3);
     let (cli, stage) = (&cluster.cli(0), Stage(cluster.client_address(0)));
@@ -326,6 +327,7 @@ fn brokers_fail_and_return() {
 }
 
 #[test]
+#[ignore = "long"]
 fn replicas_move_and_nodes_leave() {
     let mut cluster = brokers(111, 3);
     let (cli, stage) = (&cluster.cli(0), Stage(cluster.client_address(0)));

@@ -256,6 +256,7 @@ fn variable(name: &str, default: u64) -> u64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn generated_requests_stay_within_the_limits() {
     let mut generator = Generator::new(String::new());
     let requests = variable("REQUESTS", REQUESTS_PER_ROUND);

@@ -254,6 +254,7 @@ impl Nodes {
 }
 
 #[test]
+#[ignore = "long"]
 fn samples_are_valid_as_they_are_or_with_insecure_alone() {
     let nodes = Nodes::new(1);
     for (id, name, needs_insecure) in [
@@ -281,6 +282,7 @@ fn samples_are_valid_as_they_are_or_with_insecure_alone() {
 }
 
 #[test]
+#[ignore = "long"]
 fn every_setting_of_kafka_takes_effect_or_is_named_in_a_warning() {
     let (nodes, file) = (Nodes::new(2), sample("all-defaults.properties"));
     let log = nodes.check(1, &file, &["--insecure"]).unwrap();

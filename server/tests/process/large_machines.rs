@@ -38,6 +38,7 @@ fn nearly_empty_broker_with_many_shards_uses_little_disk_and_logs_little() {
 }
 
 #[test]
+#[ignore = "long"]
 fn killed_broker_restarts_with_2_then_16_then_3_shards() {
     const PARTITIONS: i32 = 24;
     let folder = Folder::new("shard-counts");

@@ -45,6 +45,7 @@ fn assert_has(text: &str, parts: &[&str]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn topics_and_groups_move_to_another_cluster_and_back() {
     let old = Site::start("mirror-old", "");
     let new = Site::start("mirror-new", "");
@@ -192,6 +193,7 @@ fn a_mirror_serves_the_schemas_of_its_source_and_reuses_no_id_after_a_failover()
 }
 
 #[test]
+#[ignore = "long"]
 fn every_plan_names_the_denials_that_are_not_copied() {
     let flags = [WITH_ACLS, OPEN_BY_DEFAULT].concat().join(" ");
     let old = Site::start("mirror-denials-old", &flags);

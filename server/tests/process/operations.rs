@@ -161,6 +161,7 @@ fn second_dir(cluster: &Cluster, number: u8) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_empty_data_directory_is_filled_again_but_a_missing_one_is_refused() {
     let mut cluster = Cluster::of_three_with(55, &[2, 1, 0], second_dir);
     let flags = second_dir(&cluster, 2);
@@ -230,6 +231,7 @@ fn status_skips_a_bootstrap_server_that_hangs() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_cluster_is_upgraded_only_when_every_node_supports_the_version() {
     let mut cluster = Cluster::of_three_with(57, &[0, 1, 2], same(OLD_BUILD));
     let roll = |cluster: &mut Cluster, number, flags: &[&str]| {

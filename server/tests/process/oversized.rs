@@ -173,6 +173,7 @@ fn look_up_by_time(client: &mut Client) {
 }
 
 #[test]
+#[ignore = "long"]
 fn zstd_windows_take_turns() {
     let full = zstd_batch(1_100, usize::MAX);
     let others = [zstd_batch(0, usize::MAX), zstd_batch(1_100, 500)];
@@ -198,6 +199,7 @@ fn a_large_request_gets_the_window_for_its_own_lookup() {
 }
 
 #[test]
+#[ignore = "long"]
 fn largest_batch_is_produced_recovered_and_fetched_on_every_core() {
     let node = Node::start("largest-batch", 4, 256, 4, &[("message.timestamp.type", "LogAppendTime")]);
     let largest = plain_batch(LARGEST_VALUE_BYTES);
@@ -218,6 +220,7 @@ fn cores_take_turns_to_recover_large_batches() {
 }
 
 #[test]
+#[ignore = "long"]
 fn caches_shrink_for_the_largest_batch() {
     let node = Node::start("largest-batch-after-load", 2, 256, 4, &[]);
     let ordinary = plain_batch(MIB - 8192);
@@ -227,6 +230,7 @@ fn caches_shrink_for_the_largest_batch() {
 }
 
 #[test]
+#[ignore = "long"]
 fn recompression_takes_turns() {
     let node = Node::start("recompression", 4, 256, 4, &[("compression.type", "uncompressed")]);
     let batch = zstd_batch(480, usize::MAX);
@@ -277,6 +281,7 @@ fn stalled_clients_lose_their_turn() {
 }
 
 #[test]
+#[ignore = "long"]
 fn brokers_that_replicate_to_each_other_stay_within_memory() {
     let mut cluster = Cluster::new(231, &[0, 1, 2]);
     (0..3).for_each(|number| cluster.start(number, &["--memory", "256MiB"]));

@@ -47,6 +47,7 @@ fn await_running(cli: &Cli) -> u64 {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_empty_node_is_reported_and_filled_only_on_request() {
     let (mut cluster, cli) = start(90, 2, &[0]);
     cli.ok("topic create t --partitions 6 --replicas 2");
@@ -104,6 +105,7 @@ fn a_cancelled_operation_is_reverted_and_fails_the_tools_that_wait_for_it() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_tool_outlasts_the_controller_and_its_only_bootstrap_broker() {
     let (mut cluster, cli) = start(92, 3, &[0, 1, 2]);
     create_large_topic(&cli, 2);

@@ -170,6 +170,7 @@ fn the_topic_of_another_registry_is_read_only_until_it_is_taken_over() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_import_keeps_every_id_and_catches_up() {
     let source = Node::start("schema-import-source");
     let target = Node::start("schema-import-target");

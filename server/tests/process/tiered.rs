@@ -316,11 +316,13 @@ fn a_restore_hides_a_transaction_whose_last_records_are_lost() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_single_node_is_restored_from_its_store() {
     restore_after_losing_every_disk(61, 1);
 }
 
 #[test]
+#[ignore = "long"]
 fn a_cluster_is_restored_from_its_store() {
     restore_after_losing_every_disk(62, 3);
 }
@@ -446,11 +448,13 @@ fn adopt_after_a_rollback(name: u8, nodes: u8) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_single_node_freezes_and_adopts_after_a_rollback() {
     adopt_after_a_rollback(64, 1);
 }
 
 #[test]
+#[ignore = "long"]
 fn a_cluster_freezes_and_adopts_after_a_rollback() {
     adopt_after_a_rollback(65, 3);
 }

@@ -625,6 +625,7 @@ fn many_names() -> [Vec<String>; 2] {
 }
 
 #[test]
+#[ignore = "long"]
 fn many_topics_are_created_and_deleted_in_linear_time() {
     for names in many_names() {
         let mut cluster = Cluster::new(&[]);
@@ -671,6 +672,7 @@ fn many_topics_are_created_and_deleted_in_linear_time() {
 
 /// Uses 200,000 topics of five partitions each.
 #[test]
+#[ignore = "long"]
 fn million_partition_image_updates_cheaply_and_round_trips() {
     const REQUESTS: usize = 100;
     const TOPICS: usize = 2_000;
@@ -699,6 +701,7 @@ fn one_more() -> ControllerRequest {
 }
 
 #[test]
+#[ignore = "long"]
 fn many_resources_are_altered_in_linear_time() {
     for names in many_names() {
         let mut cluster = Cluster::new(&[]);

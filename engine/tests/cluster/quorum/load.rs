@@ -83,6 +83,7 @@ fn assert_sent_once(bytes: u64, took: Duration) {
 }
 
 #[test]
+#[ignore = "long"]
 fn large_reply_over_a_slow_link_fences_no_broker() {
     let (cluster, active) = Cluster::with_slow_links(1, BYTES_PER_SECOND);
     cluster.assert_undisturbed_by(active, || {
@@ -93,6 +94,7 @@ fn large_reply_over_a_slow_link_fences_no_broker() {
 }
 
 #[test]
+#[ignore = "long"]
 fn large_request_over_a_slow_link_fences_no_broker() {
     let (cluster, active) = Cluster::with_slow_links(1, BYTES_PER_SECOND);
     let partitions = vec![("x".repeat(26_000), 0); 1_000];
@@ -108,6 +110,7 @@ fn large_request_over_a_slow_link_fences_no_broker() {
 
 /// The voters get the entry from Raft. The other node gets it from the log or, with an even seed, in a snapshot.
 #[test]
+#[ignore = "long"]
 fn large_entry_over_a_slow_link_causes_no_election() {
     for seed in [1, 2] {
         let (cluster, active) = Cluster::with_slow_links(seed, BYTES_PER_SECOND / 3);
@@ -122,6 +125,7 @@ fn large_entry_over_a_slow_link_causes_no_election() {
 
 /// The failover has more records than one entry can hold, and the controller is paused in the middle of it.
 #[test]
+#[ignore = "long"]
 fn failover_of_300_000_partitions_survives_a_controller_change() {
     let mut cluster = Cluster::new(1, 5, Faults::none());
     (0..5).for_each(|id| cluster.start(id));

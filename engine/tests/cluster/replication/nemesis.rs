@@ -264,11 +264,13 @@ pub(super) fn run_seed(seed: u64) {
 }
 
 #[test]
+#[ignore = "long"]
 fn committed_records_survive_faults() {
     assert_eq!(failing_seeds(seeds(500), run_seed).collect::<Vec<_>>(), [0u64; 0]);
 }
 
 #[test]
+#[ignore = "long"]
 fn runs_are_deterministic_and_make_progress() {
     let runs: Vec<_> = (0..20).map(run_and_count).collect();
     assert_eq!(runs, (0..20).map(run_and_count).collect::<Vec<_>>());

@@ -444,6 +444,7 @@ mod tests {
 
         /// The buffer has earlier contents, which must stay before the block and must never appear in it.
         #[test]
+        #[ignore = "long"]
         fn agrees_with_a_plain_decoder(
             runs in vec((0u8..12, prop_oneof![20 => 1usize..12, 1 => 1usize..256]), 0..200),
             repeats in 0usize..6,

@@ -270,6 +270,7 @@ fn a_large_union_with_a_discriminator_evolves() {
 }
 
 #[test]
+#[ignore = "long"]
 fn wide_schemas_are_compared_within_the_budget() {
     let wide = |kind: &str| {
         let names: Vec<_> = (0..1_000).map(|index| format!("f{index}")).collect();

@@ -225,6 +225,7 @@ fn corrupt_or_unordered_batch_stops_the_partition() {
 }
 
 #[test]
+#[ignore = "long"]
 fn oversized_or_endless_response_ends_only_its_connection() {
     for size in [u32::MAX, i32::MAX as u32, 200 << 20, 4 << 20] {
         let (pair, relay) = Relay::start(1);
@@ -241,6 +242,7 @@ fn oversized_or_endless_response_ends_only_its_connection() {
 
 /// A source that lies can make a copy wrong. It must not harm the broker, nor keep a new copy from being right.
 #[test]
+#[ignore = "long"]
 fn random_bytes_in_responses_do_not_harm_the_broker() {
     let first = crate::env_number("SEED").unwrap_or(0);
     for seed in first..first + crate::env_number("SEEDS").unwrap_or(3) {

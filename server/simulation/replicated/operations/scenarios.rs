@@ -130,6 +130,7 @@ impl Scenario<'_> {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_decommission_survives_its_controller_and_keeps_the_node_out() {
     run(4, |it, nemesis| {
         let controller = it.controller();
@@ -158,6 +159,7 @@ fn a_decommission_survives_its_controller_and_keeps_the_node_out() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_active_controller_decommissions_itself() {
     run(4, |it, _| {
         let node = it.controller();
@@ -167,6 +169,7 @@ fn the_active_controller_decommissions_itself() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_dead_node_is_decommissioned_although_the_target_restarts() {
     run(4, |it, _| {
         it.kill(2);
@@ -182,6 +185,7 @@ fn a_dead_node_is_decommissioned_although_the_target_restarts() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_decommission_is_cancelled_after_its_target_has_died() {
     run(4, |it, _| {
         let id = it.start(Goal::Decommission { node: 1 }, SLOW);
@@ -201,6 +205,7 @@ fn a_decommission_is_cancelled_after_its_target_has_died() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_rebalance_survives_its_controller_and_gives_up_on_a_dead_target() {
     run(4, |it, nemesis| {
         assert!(it.report().is_skewed);
@@ -223,6 +228,7 @@ fn a_rebalance_survives_its_controller_and_gives_up_on_a_dead_target() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_drain_outlasts_restarts_until_it_is_undone() {
     run(4, |it, nemesis| {
         let id = it.start(Goal::Drain { node: 1 }, None);
@@ -241,6 +247,7 @@ fn a_drain_outlasts_restarts_until_it_is_undone() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_throttle_limits_the_backlog_but_not_the_producers() {
     const RATE: u64 = 10_000;
     run(4, |it, _| {
@@ -255,6 +262,7 @@ fn the_throttle_limits_the_backlog_but_not_the_producers() {
 }
 
 #[test]
+#[ignore = "long"]
 fn writes_continue_while_a_partition_grows_to_its_min_insync_replicas() {
     run(4, |it, _| {
         let set_replicas = |replicas| Goal::SetReplicas { topics: vec![Topic::Kept.name().to_owned()], replicas };
@@ -272,6 +280,7 @@ fn writes_continue_while_a_partition_grows_to_its_min_insync_replicas() {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_automatic_balancer_fills_an_empty_node() {
     run(4, |it, _| {
         // The partitions so far were assigned explicitly.
@@ -289,6 +298,7 @@ fn the_automatic_balancer_fills_an_empty_node() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_single_node_refuses_or_has_nothing_to_do() {
     run(1, |it, _| {
         let start = |goal| it.request::<Started>(OperationsRequest::Start { goal, throttle: None });

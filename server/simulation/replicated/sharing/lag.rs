@@ -35,6 +35,7 @@ fn describe(client: &ScenarioClient<'_>, index: usize) -> (ErrorCode, i64, i64) 
 }
 
 #[test]
+#[ignore = "long"]
 fn every_broker_reports_the_lag_or_the_coordinators_failure() {
     let one_replica = |cluster: &Cluster, clients: &Clients| {
         for broker in cluster.brokers() {

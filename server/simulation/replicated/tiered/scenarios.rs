@@ -352,6 +352,7 @@ pub(crate) fn force_standalone(seed: u64) -> Outcome {
 
 /// TS12: a local segment with an old timestamp does not take newer remote records with it.
 #[test]
+#[ignore = "long"]
 fn a_late_record_does_not_expire_the_remote_tier() {
     with_idle(1, Topic::Short, |client, _, _| {
         client.set_config(TOPIC_RESOURCE, "short", "retention.time", "record");
@@ -383,6 +384,7 @@ fn a_raised_start_is_written_to_the_manifest() {
 
 /// TS3: the manifest moves its oldest entries to pages, from which they are read and deleted.
 #[test]
+#[ignore = "long"]
 fn a_long_history_is_paged() {
     with_idle(1, Topic::Short, |client, tiering, _| {
         let pages = || {
@@ -406,6 +408,7 @@ fn a_long_history_is_paged() {
 
 /// TS7: a restore would use the manifest, although the object may have been written below a missing mount.
 #[test]
+#[ignore = "long"]
 fn no_manifest_names_an_object_that_was_not_read_back() {
     with_idle(1, Topic::Kept, |client, tiering, _| {
         let has = |part: &str| {
@@ -423,6 +426,7 @@ fn no_manifest_names_an_object_that_was_not_read_back() {
 /// TS25: the log start passes the remote end while a new leader's sweep lists the manifest of an abandoned round. That
 /// is no evidence of a commit that the metadata has forgotten.
 #[test]
+#[ignore = "long"]
 fn deletion_during_a_sweep_does_not_freeze_the_partition() {
     with_idle(1, Topic::Short, |client, tiering, _| {
         for name in ["retention.ms", "retention.bytes"] {
@@ -457,36 +461,43 @@ fn a_deposed_leader_cannot_change_the_pointer() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_rebuilt_replica_rejects_duplicates_of_evicted_batches() {
     rebuild_replica();
 }
 
 #[test]
+#[ignore = "long"]
 fn uploaded_records_win_over_an_unclean_leader() {
     elect_diverged_replica();
 }
 
 #[test]
+#[ignore = "long"]
 fn an_unclean_leader_does_not_reassign_deleted_offsets() {
     elect_replica_below_log_start();
 }
 
 #[test]
+#[ignore = "long"]
 fn an_unclean_leader_restores_a_lost_marker() {
     lose_abort_marker();
 }
 
 #[test]
+#[ignore = "long"]
 fn the_disk_limit_only_evicts() {
     fill_disk_during_outage();
 }
 
 #[test]
+#[ignore = "long"]
 fn retention_counts_each_byte_once() {
     retain_bytes_of_both_tiers();
 }
 
 #[test]
+#[ignore = "long"]
 fn consumers_outlast_a_failing_and_a_slow_store() {
     read_from_failing_then_slow_store();
 }
@@ -497,6 +508,7 @@ fn a_corrupt_object_is_not_served() {
 }
 
 #[test]
+#[ignore = "long"]
 fn tiering_can_be_switched_off_and_on() {
     switch_off_and_on();
 }

@@ -231,6 +231,7 @@ fn await_no_operation(admin: &Http) {
 
 /// All requests go to node 0. It is drained, so the partitions and coordinators are on the other nodes.
 #[test]
+#[ignore = "long"]
 fn no_endpoint_reveals_or_changes_a_resource_without_an_acl() {
     let files = Folder::new("http-access");
     let cluster = start_cluster(201, &files);

@@ -201,6 +201,7 @@ fn check_logged_requests(log: &str) -> usize {
 }
 
 #[test]
+#[ignore = "long"]
 fn generated_http_requests_stay_within_the_memory() {
     let variable = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().expect("a number"));
     let requests = variable("REQUESTS").unwrap_or(DEFAULT_REQUESTS);

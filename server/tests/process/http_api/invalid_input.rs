@@ -146,6 +146,7 @@ fn forged_cursors_are_rejected_or_harmless() {
 
 /// The broker has 64 MiB of memory, of which HTTP requests get 8 MiB.
 #[test]
+#[ignore = "long"]
 fn data_that_expands_beyond_the_memory_is_an_error() {
     let folder = Folder::new("http-expansion");
     let (broker, http) = start_open(&folder);

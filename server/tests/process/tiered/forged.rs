@@ -168,6 +168,7 @@ fn invalid_items_of_a_backup_are_named_and_the_others_are_restored() {
 }
 
 #[test]
+#[ignore = "long"]
 fn an_invalid_manifest_is_named_and_the_other_topics_are_restored() {
     let (tiered, cli, restore) = Tiered::lost_with_topic(152);
     let original = tiered.manifest_of("t");
@@ -200,6 +201,7 @@ fn an_invalid_manifest_is_named_and_the_other_topics_are_restored() {
 }
 
 #[test]
+#[ignore = "long"]
 fn tiered_topics_are_restored_although_every_backup_is_invalid() {
     let (tiered, cli, restore) = Tiered::lost_with_topic(153);
     let backups = tiered.objects("/metadata/");

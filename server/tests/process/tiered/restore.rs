@@ -105,6 +105,7 @@ fn a_topic_that_could_not_be_created_again_is_restored() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_second_run_restores_the_remaining_offsets() {
     let (mut tiered, cli) = Tiered::without_topic(144, &[]);
     for (topic, offset) in [("a", 5), ("b", 6), ("c", 7)] {

@@ -129,6 +129,7 @@ fn assert_rebalances_well(cluster: &mut Cluster, case: &str) {
 }
 
 #[test]
+#[ignore = "long"]
 fn fourth_node_gets_its_share_with_little_copying() {
     for sizes in Sizes::ALL {
         for (topics, per_topic, factor) in [(1, 48, 3), (8, 12, 3), (200, 1, 3), (12, 24, 2), (12, 48, 1)] {
@@ -291,6 +292,7 @@ fn add_noise(cluster: &mut Cluster, percent: u64, rng: &mut Rng) {
 }
 
 #[test]
+#[ignore = "long"]
 fn hundred_brokers_converge_and_then_stop() {
     let rng = &mut Rng(7);
     let partitions = striped(80, 1000, 100, 3, Sizes::HeavyTailed, rng);
@@ -397,6 +399,7 @@ fn check_moves(cluster: &Cluster, goal: Goal, plan: &Plan) {
 }
 
 #[test]
+#[ignore = "long"]
 fn random_clusters_keep_the_invariants() {
     let mut plans_with_moves = [0; 3];
     for seed in 0..3000 {

@@ -76,6 +76,7 @@ fn assert_even(cluster: &Cluster, is_selected: impl Fn(&str) -> bool, max_differ
 }
 
 #[test]
+#[ignore = "long"]
 fn a_new_topic_is_even_for_every_number_of_shards() {
     for brokers in 1..=12 {
         let mut cluster = cluster_with(&vec![6; brokers]);
@@ -96,6 +97,7 @@ fn a_new_topic_is_even_for_every_number_of_shards() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_thousand_topics_with_one_partition_are_even() {
     for shards in clusters() {
         let mut cluster = cluster_with(&shards);
@@ -110,6 +112,7 @@ fn a_thousand_topics_with_one_partition_are_even() {
 }
 
 #[test]
+#[ignore = "long"]
 fn added_partitions_and_a_rebalance_keep_a_topic_even() {
     for (number, shards) in clusters().into_iter().enumerate() {
         let partitions = shards.iter().sum::<u32>() as i32;

@@ -277,6 +277,7 @@ fn pruning_keeps_log_short() {
 }
 
 #[test]
+#[ignore = "long"]
 fn cold_snapshots_are_incremental() {
     let mut harness = Harness::new(0);
     let states = 5;

@@ -404,6 +404,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "long"]
     fn memory_shrinks_when_most_ids_expire() {
         let mut table = TransactionTable::default();
         let id = |number: i64| format!("a-rather-long-prefix-of-a-flink-job-{}-{}", number % 8, number / 8);

@@ -516,6 +516,7 @@ fn idle_transactional_ids_expire() {
 }
 
 #[test]
+#[ignore = "long"]
 fn expiry_takes_small_steps_and_keeps_younger_ids() {
     let mut world = World::new();
     for parity in 0..2 {

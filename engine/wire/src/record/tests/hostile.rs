@@ -104,6 +104,7 @@ proptest! {
 
     /// Corrupt compressed data must not panic, or affect the next batch that reuses the decompression context.
     #[test]
+    #[ignore = "long"]
     fn mutated_compressed_data(
         codec in 1u8..5,
         edits in vec((any::<prop::sample::Index>(), any::<u8>()), 1..4),
@@ -126,6 +127,7 @@ proptest! {
 
     /// Small zstd frames are decoded without zstd's streaming decoder, but consumers use that decoder.
     #[test]
+    #[ignore = "long"]
     fn zstd_agrees_with_the_streaming_decoder(
         data in vec(0u8..4, 0..3000),
         window in prop_oneof![0u8..24, any::<u8>()],

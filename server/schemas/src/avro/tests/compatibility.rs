@@ -107,6 +107,7 @@ fn a_failed_recursive_type_also_fails_the_types_inside_it() {
 }
 
 #[test]
+#[ignore = "long"]
 fn exponential_and_long_schemas_are_compared() {
     let wide = |leaf: &str| exponential(90, &field("x", leaf));
     assert!(check(&wide("'long'"), &wide("'int'")).is_empty());

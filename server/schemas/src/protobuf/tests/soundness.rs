@@ -140,6 +140,7 @@ fn pair() -> impl Strategy<Value = (Model, Model)> {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_compatible_reader_decodes_every_value_of_the_writer() {
     let config = Config { rng_seed: RngSeed::Fixed(1), failure_persistence: None, ..Config::default() };
     let cases = config.cases;

@@ -215,6 +215,7 @@ impl Site {
 }
 
 #[test]
+#[ignore = "long"]
 fn the_longest_old_retention_outlasts_the_shortest_new_one() {
     const SHORT: Configs = &[("log.retention.ms", "30000")];
     let site = Site::new([SHORT; 3]);
@@ -238,6 +239,7 @@ fn the_longest_old_retention_outlasts_the_shortest_new_one() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_retention_that_the_store_has_missed_deletes_nothing_until_it_is_resumed() {
     let site = Site::new([&[]; 3]);
     for topic in [Kept, Short] {
@@ -264,6 +266,7 @@ fn a_retention_that_the_store_has_missed_deletes_nothing_until_it_is_resumed() {
 }
 
 #[test]
+#[ignore = "long"]
 fn manifests_that_are_newer_than_the_backup_have_the_topics() {
     let site = Site::with_groups();
     site.refuse(StoreMethod::Put, "backup/");
@@ -321,6 +324,7 @@ impl Brokers for Mortal<'_> {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_restore_that_is_interrupted_at_any_step_completes_later() {
     let site = Site::with_groups();
     site.lose([&[]; 3]);
@@ -344,6 +348,7 @@ fn a_restore_that_is_interrupted_at_any_step_completes_later() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_repetition_completes_the_rest_and_undoes_nothing() {
     let site = Site::with_groups();
     site.commit("g", Short, 12);
@@ -378,6 +383,7 @@ fn a_repetition_completes_the_rest_and_undoes_nothing() {
 }
 
 #[test]
+#[ignore = "long"]
 fn restored_offsets_keep_the_old_offsets_retention() {
     let site = Site::with_groups();
     site.lose([&[("offsets.retention.minutes", "1"), ("offsets.retention.check.interval.ms", "1000")]; 3]);
@@ -406,6 +412,7 @@ fn restored_defaults_spare_the_topics_and_the_configs_of_the_new_cluster() {
 }
 
 #[test]
+#[ignore = "long"]
 pub(crate) fn unfinished_first_uploads_do_not_look_like_a_lost_manifest() {
     let site = Site::new([&[]; 3]);
     site.create(Kept, &[]);

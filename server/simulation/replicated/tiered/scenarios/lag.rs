@@ -18,6 +18,7 @@ fn lag(client: &ScenarioClient<'_>, offset: i64) -> PartitionLag {
 }
 
 #[test]
+#[ignore = "long"]
 fn evicted_records_keep_their_ages_when_the_partition_moves() {
     with_idle(1, Topic::Kept, |client, tiering, nemesis| {
         let world = &client.cluster.world;
@@ -48,6 +49,7 @@ fn evicted_records_keep_their_ages_when_the_partition_moves() {
 }
 
 #[test]
+#[ignore = "long"]
 fn evicted_markers_and_aborted_records_have_no_age() {
     with_idle(1, Topic::Atomic, |client, _, _| {
         let cluster = client.cluster;
@@ -88,11 +90,13 @@ fn lead_with_clock_ahead(replicas: &'static [i32]) {
 }
 
 #[test]
+#[ignore = "long"]
 fn leader_whose_clock_is_ahead_keeps_uploaded_records() {
     lead_with_clock_ahead(&[2, 3]);
 }
 
 #[test]
+#[ignore = "long"]
 fn new_replica_whose_clock_is_ahead_keeps_evicted_records() {
     lead_with_clock_ahead(&[2]);
 }

@@ -112,12 +112,14 @@ pub(crate) fn delete_first_records(deletion: Deletion, is_tiered: bool) {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_leader_leaves_a_transaction_open_whose_first_records_were_deleted() {
     delete_first_records(Deletion::Retention, true);
     delete_first_records(Deletion::DeleteRecords, true);
 }
 
 #[test]
+#[ignore = "long"]
 fn replicas_of_a_local_topic_agree_on_a_transaction_whose_first_records_were_deleted() {
     delete_first_records(Deletion::Retention, false);
     delete_first_records(Deletion::DeleteRecords, false);
@@ -153,12 +155,14 @@ fn lose_commit_marker(replicated: i32, written: i32, check: impl FnOnce(&Scenari
 }
 
 #[test]
+#[ignore = "long"]
 fn a_transaction_that_an_unclean_leader_has_in_full_stays_committed() {
     lose_commit_marker(0, 1, |client| assert_eq!(client.count_committed(1), BATCH_RECORDS));
     lose_commit_marker(2, 2, |client| assert_eq!(client.count_committed(1), 2 * BATCH_RECORDS));
 }
 
 #[test]
+#[ignore = "long"]
 fn a_transaction_that_an_unclean_leader_has_in_part_is_hidden_on_every_replica() {
     for (replicated, written) in [(0, 2), (2, 3)] {
         lose_commit_marker(replicated, written, |client| {
@@ -180,6 +184,7 @@ fn a_transaction_that_an_unclean_leader_has_in_part_is_hidden_on_every_replica()
 }
 
 #[test]
+#[ignore = "long"]
 fn a_revoked_transaction_is_whole_again_if_its_first_leader_returns() {
     lose_commit_marker(0, 2, |client| {
         assert_eq!(client.count_committed(1), 0, "a part of a transaction was delivered");
@@ -190,6 +195,7 @@ fn a_revoked_transaction_is_whole_again_if_its_first_leader_returns() {
 
 /// The log has dropped the leader epoch of the transaction's last record, which the manifest lists.
 #[test]
+#[ignore = "long"]
 fn uploads_continue_after_a_commit_whose_records_were_deleted() {
     with_idle(1, Topic::Atomic, |client, _, _| {
         client.move_to(&[2], 1);

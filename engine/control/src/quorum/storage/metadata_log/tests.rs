@@ -76,6 +76,7 @@ async fn append_forever(io: Io, acknowledged: Rc<RefCell<Vec<u64>>>) {
 }
 
 #[test]
+#[ignore = "long"]
 fn no_crash_loses_or_invents_a_batch() {
     let (mut crashes, mut total, mut repairs) = (0, 0, 0);
     for seed in 0..150 {
@@ -188,6 +189,7 @@ fn recovered_batches_are_made_durable() {
 }
 
 #[test]
+#[ignore = "long"]
 fn one_flipped_bit_loses_nothing_and_is_repaired() {
     for seed in 0..60 {
         let world = World::new(seed, Faults::none());
@@ -457,6 +459,7 @@ fn exhaustion_during_read_is_not_corruption() {
 }
 
 #[test]
+#[ignore = "long"]
 fn a_log_that_grows_during_its_inspection_is_not_corrupt() {
     let mut misleading_reads = 0;
     for seed in 0..20 {

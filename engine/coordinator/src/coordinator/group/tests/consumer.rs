@@ -587,6 +587,7 @@ fn oversized_member_is_rejected() {
 }
 
 #[test]
+#[ignore = "long"]
 fn partition_never_has_two_owners() {
     for seed in 0..60 {
         let mut harness = Harness::new();

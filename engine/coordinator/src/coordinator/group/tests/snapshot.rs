@@ -202,6 +202,7 @@ impl World {
 }
 
 #[test]
+#[ignore = "long"]
 fn pruned_log_restores_full_state() {
     for seed in 0..40 {
         let topics = TestTopics::new([("t".to_owned(), TopicInfo { id: Uuid([1; 16]), partitions: PARTITIONS })]);

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use engine_client::error::{check_with_message, code_of};
+use engine_client::error::check_with_message;
 use engine_control::controller::mirrors::{MirrorChange, SourceTopic, unknown_mirror};
 use engine_control::controller::{ControllerReply, ControllerRequest};
 use engine_coordinator::coordinator::pattern::Pattern;
@@ -271,11 +271,7 @@ impl Call<'_> {
             return Err(ApiError::new(ErrorCode::NotLeaderOrFollower, "This broker does not lead the partition."));
         }
         let id = PartitionId { topic_id, partition: request.partition };
-        let digests = digests::read(self.mirroring, &source, (id, source_id), request).await;
-        digests.map_err(|error| match code_of(&error) {
-            Some(code @ ErrorCode::OffsetOutOfRange) => ApiError { error: code, ..failed(error) },
-            _ => failed(error),
-        })
+        digests::read(self.mirroring, &source, (id, source_id), request).await.map_err(failed)
     }
 
     /// Attaches topics, or else deletes them for a resync. The source must have each topic.

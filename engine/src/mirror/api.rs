@@ -34,8 +34,7 @@ pub enum Action {
     /// Returns the [`TopicPage`] after this topic and partition. Other brokers than the runner fail with
     /// NOT_CONTROLLER.
     Topics(Option<(String, i32)>),
-    /// Returns [`Digests`]. Other brokers than the partition's local leader fail with NOT_LEADER_OR_FOLLOWER. The
-    /// error is OFFSET_OUT_OF_RANGE if the log start passes the read.
+    /// Returns [`Digests`]. Other brokers than the partition's local leader fail with NOT_LEADER_OR_FOLLOWER.
     Digests(DigestRequest),
     /// Creates the mirror, after this broker has reached the source. Returns [`Created`].
     Create {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use bytes::Bytes;
 use engine_client::error::check;
 use engine_client::metadata::EARLIEST;
@@ -12,7 +12,7 @@ use engine_storage::log::PartitionId;
 use engine_storage::shard::message::{Read, ReadFrom, Reply, Request};
 use sha2::{Digest, Sha256};
 use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
-use wire::protocol::{ApiKey, Uuid};
+use wire::protocol::{ApiKey, ErrorCode, Uuid};
 use wire::record::control::parse_marker;
 use wire::record::{CompressionError, Scratch, batches, crc};
 
@@ -146,7 +146,7 @@ async fn read_local(mirroring: &Mirroring, id: PartitionId, read_committed: bool
         bail!("the broker is shutting down");
     };
     let part = parts.remove(0);
-    check(part.error as i16).with_context(|| format!("the local log cannot be read at offset {offset}"))?;
+    ensure!(part.error == ErrorCode::None, "the local log cannot be read at offset {offset}: {}", part.error.name());
     let end = if read_committed { part.last_stable_offset } else { part.high_watermark };
     Ok(Part { start: part.log_start_offset, end, aborted: part.aborted_transactions, records: part.records })
 }

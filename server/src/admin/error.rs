@@ -48,26 +48,33 @@ pub(crate) struct AdminError {
     /// True if a change was sent and its outcome is unknown.
     pub may_have_changed: bool,
     #[serde(skip)]
-    pub(super) advice: Advice,
+    pub(super) detail: Detail,
 }
 
-/// The advice that the message of an [`AdminError`] already has, and that must not be added again.
+/// A fact that the message of an [`AdminError`] states, and that its code does not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Advice {
+pub(super) enum Detail {
     None,
-    /// A broker's warning that the change may still take effect.
+    /// A broker warns that the change may still take effect.
     UnknownOutcome,
-    /// The name of the missing ACL.
+    /// The message names the missing ACL.
     MissingAcl,
+    /// A broker's read for a mirror has failed with OFFSET_OUT_OF_RANGE.
+    OffsetOutOfRange,
 }
 
-impl Advice {
-    /// Decodes the advice in a broker's message. A response has no field for it besides the code and the message.
-    fn from_response(kind: ErrorKind, message: &str) -> Advice {
-        match kind {
-            ErrorKind::Denied if message.starts_with(ApiError::PERMISSION_DENIED) => Advice::MissingAcl,
-            _ if message.contains(ApiError::UNKNOWN_OUTCOME) => Advice::UnknownOutcome,
-            _ => Advice::None,
+impl Detail {
+    /// Decodes a broker's message. The responses are frozen, and have no field for the detail. No other code may
+    /// depend on the text of an error.
+    fn from_response(code: ErrorCode, message: &str) -> Detail {
+        if kind_of(code) == ErrorKind::Denied && message.starts_with(ApiError::PERMISSION_DENIED) {
+            Detail::MissingAcl
+        } else if code == ErrorCode::NetworkException && message.contains(ErrorCode::OffsetOutOfRange.name()) {
+            Detail::OffsetOutOfRange
+        } else if message.contains(ApiError::UNKNOWN_OUTCOME) {
+            Detail::UnknownOutcome
+        } else {
+            Detail::None
         }
     }
 }
@@ -90,7 +97,7 @@ impl AdminError {
             code: None,
             message: sentence(message.into()),
             may_have_changed: false,
-            advice: Advice::None,
+            detail: Detail::None,
         }
     }
 
@@ -101,9 +108,8 @@ impl AdminError {
     /// Creates the error for a broker's error code. Without `message`, the code is described.
     pub(crate) fn from_code(code: ErrorCode, message: Option<&str>) -> AdminError {
         let message = message.filter(|message| !message.is_empty()).map_or_else(|| describe(code), str::to_owned);
-        let kind = kind_of(code);
-        let advice = Advice::from_response(kind, &message);
-        AdminError { code: Some(code), advice, ..AdminError::new(kind, message) }
+        let detail = Detail::from_response(code, &message);
+        AdminError { code: Some(code), detail, ..AdminError::new(kind_of(code), message) }
     }
 
     /// Appends a sentence, such as a remedy.
@@ -127,9 +133,14 @@ impl AdminError {
         self.is_transient() || matches!(self.kind, ErrorKind::Timeout | ErrorKind::NotFound)
     }
 
+    /// Returns true if a broker's read for a mirror has failed because the log start has passed it.
+    pub(crate) fn is_below_log_start(&self) -> bool {
+        self.detail == Detail::OffsetOutOfRange
+    }
+
     /// Marks the outcome of a change as unknown, and says so unless the broker's message does.
     pub(crate) fn with_unknown_outcome(self) -> AdminError {
-        let is_stated = self.may_have_changed || self.advice == Advice::UnknownOutcome;
+        let is_stated = self.may_have_changed || self.detail == Detail::UnknownOutcome;
         let error =
             if is_stated { self } else { self.and("The change may have been made; check before you repeat it") };
         AdminError { may_have_changed: true, ..error }
@@ -137,16 +148,16 @@ impl AdminError {
 
     /// Removes a broker's warning about an unknown outcome from the error of a request that changes nothing.
     pub(super) fn without_unknown_outcome(self) -> AdminError {
-        if self.advice != Advice::UnknownOutcome {
+        if self.detail != Detail::UnknownOutcome {
             return self;
         }
         let message = self.message.replace(ApiError::UNKNOWN_OUTCOME, "").trim_end().to_owned();
-        AdminError { message, advice: Advice::None, ..self }
+        AdminError { message, detail: Detail::None, ..self }
     }
 
     /// Replaces the message of an authorization failure with one that names the missing ACL, unless it has one.
     pub(super) fn with_missing_acl(self, api: ApiKey, name: Option<&str>) -> AdminError {
-        if self.advice == Advice::MissingAcl { self } else { self.replace_missing_acl(api, name) }
+        if self.detail == Detail::MissingAcl { self } else { self.replace_missing_acl(api, name) }
     }
 
     /// Like [`AdminError::with_missing_acl`], but also replaces a message that names another ACL.
@@ -168,7 +179,7 @@ impl AdminError {
             "Permission denied: this needs {operation} on {resource}. An administrator can allow it with \
              `corelog acl set --user NAME --operation {argument} {flag}`."
         );
-        AdminError { message, advice: Advice::MissingAcl, ..self }
+        AdminError { message, detail: Detail::MissingAcl, ..self }
     }
 }
 
@@ -298,12 +309,20 @@ mod tests {
     }
 
     #[test]
-    fn a_name_in_the_message_is_not_taken_for_advice() {
+    fn a_name_in_the_message_is_not_taken_for_a_detail() {
         let timeout = AdminError::from_code(ErrorCode::RequestTimedOut, None).about(ApiError::UNKNOWN_OUTCOME);
         assert!(timeout.with_unknown_outcome().message.ends_with("check before you repeat it."));
         let denial =
             AdminError::from_code(ErrorCode::GroupAuthorizationFailed, None).about(ApiError::PERMISSION_DENIED);
         assert!(denial.with_missing_acl(ApiKey::DeleteGroups, None).message.contains("needs Delete on the group"));
+    }
+
+    #[test]
+    fn only_a_failed_read_for_a_mirror_is_below_the_log_start() {
+        let message = Some("The source does not serve the partition: OFFSET_OUT_OF_RANGE.");
+        assert!(AdminError::from_code(ErrorCode::NetworkException, message).is_below_log_start());
+        assert!(!AdminError::from_code(ErrorCode::InvalidRequest, message).is_below_log_start());
+        assert!(!AdminError::from_code(ErrorCode::NetworkException, None).is_below_log_start());
     }
 
     #[test]

@@ -7,7 +7,6 @@ use std::time::Duration;
 use engine::mirror::api::{DigestRequest, Digests, PartitionStatus, State, TopicStatus};
 use indicatif::ProgressBar;
 use serde::Serialize;
-use wire::protocol::ErrorCode;
 
 use super::comparison::{Comparison, Side, Verdict};
 use super::{Selection, status};
@@ -174,9 +173,8 @@ impl Verifier<'_> {
 
     /// A read fails if the log start passes it, or if the source elects a leader.
     fn read(&self, request: &DigestRequest) -> AdminResult<Digests> {
-        let may_pass = |error: &AdminError| {
-            error.code == Some(ErrorCode::OffsetOutOfRange) || error.is_source_failure() && request.offset > 0
-        };
+        let may_pass =
+            |error: &AdminError| error.is_source_failure() && (request.offset > 0 || error.is_below_log_start());
         for _ in 1..MAX_ATTEMPTS {
             match self.admin.mirror_digests(self.mirror, request) {
                 Err(error) if may_pass(&error) => sleep(RETRY_DELAY),

@@ -26,14 +26,16 @@ step_packages() {
 }
 step_format() { "$CARGO" fmt --all --check; }
 step_lint_scripts() { scripts/check/lint-scripts.sh; }
+step_build() { test_unprivileged --workspace --no-run; }
 step_test() { test_unprivileged --workspace; }
 LONG_TESTS=(--no-fail-fast -- --ignored --skip manual_)
 step_long_unit_tests() { test_unprivileged --workspace --lib --bins "${LONG_TESTS[@]}"; }
 # The long tests and the scripts save more time with optimized libraries than the optimization takes. This has the
-# settings of the profile `sim`, but reuses the dependencies that the step `test` has built.
+# settings of the profile `sim`, but reuses the dependencies that the step `build` has compiled.
 test_optimized() { CARGO_PROFILE_DEV_OPT_LEVEL=2 test_unprivileged --workspace "$@"; }
 step_optimize() { test_optimized --test '*' --no-run; }
-step_long_tests() { test_optimized --test '*' "${LONG_TESTS[@]}"; }
+step_long_tests() { test_optimized --exclude corelog-simulation --test '*' "${LONG_TESTS[@]}"; }
+step_long_simulations() { test_optimized --test simulation "${LONG_TESTS[@]}"; }
 # All other steps compile the crates with the features that the tests enable.
 step_check() { "$CARGO" check --workspace; }
 step_clippy() { "$CARGO" clippy --workspace --all-targets -- -D warnings; }
@@ -66,14 +68,13 @@ for name in "$@"; do
   if [ "$name" = scripts ]; then run_steps "${QUIET_SCRIPTS[@]}" "${OTHER_SCRIPTS[@]}"; else run_steps "$name"; fi
 done
 if [ $# = 0 ]; then
-  run_steps packages format lint-scripts
-  # Neither build keeps all CPUs busy, and many tests wait, so the models take the idle time.
-  run_steps_in_background quick-models
+  run_steps packages format lint-scripts build
+  # Tests of real processes mostly wait, so CPU-bound steps take the idle time.
+  run_steps_in_background quick-models clippy
   run_steps test long-unit-tests optimize long-tests
   wait
   run_steps "${QUIET_SCRIPTS[@]}"
-  # The remaining client tests mostly wait, so the CPU-bound steps run at the same time.
-  run_steps_in_background clippy doc check
+  run_steps_in_background long-simulations doc check
   run_steps "${OTHER_SCRIPTS[@]}"
 fi
 report

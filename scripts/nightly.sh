@@ -21,7 +21,7 @@ cd "$(dirname "$0")/.." || exit 1
 ROOT=$PWD
 source scripts/lib/steps.sh
 source scripts/lib/conda.sh
-export CARGO_INCREMENTAL=0 CARGO_PROFILE_SIM_CODEGEN_UNITS=1 REQUIRE_IO_URING=1
+export CARGO_INCREMENTAL=0 REQUIRE_IO_URING=1
 
 ALL_STEPS=(deny advisories models strict-tests release-scripts planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds
   combined-seeds mirror-seeds schema-seeds large-failover requests http-requests http-api fuzz faults kill9 kill-streams
@@ -73,6 +73,8 @@ step_release_scripts() {
   build_release
   local binaries=${CARGO_TARGET_DIR:-target}/release
   scripts/check/planted-absent.sh "$binaries/corelog"
+  # The control run of flush-count.sh needs a test build, in which a flush can be switched off.
+  "$CARGO" test --workspace --test process --no-run
   BINARIES=$binaries scripts/ci.sh packages scripts
 }
 step_planted_bugs() { cargo_test --features planted -- planted; }

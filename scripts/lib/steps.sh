@@ -52,14 +52,14 @@ report() {
   local name seconds cpu result failed=0
   wait
   [ ! -f "$STEP_DIR/background.log" ] || cat "$STEP_DIR/background.log"
-  printf '\n%-16s %8s %12s  %s\n' step seconds 'CPU seconds' result
+  printf '\n%-18s %8s %12s  %s\n' step seconds 'CPU seconds' result
   for name in "${STEPS[@]}"; do
     seconds=- cpu=- result="FAILED (did not finish)"
     [ ! -f "$STEP_DIR/$name" ] || read -r seconds cpu result <"$STEP_DIR/$name"
     [ "$result" = passed ] || failed=$((failed + 1))
-    printf '%-16s %8s %12s  %s\n' "$name" "$seconds" "$cpu" "$result"
+    printf '%-18s %8s %12s  %s\n' "$name" "$seconds" "$cpu" "$result"
   done
-  printf '%-16s %8s %12s  %s\n' "total elapsed" "$SECONDS" '' "$((${#STEPS[@]} - failed)) passed, $failed failed"
+  printf '%-18s %8s %12s  %s\n' "total elapsed" "$SECONDS" '' "$((${#STEPS[@]} - failed)) passed, $failed failed"
   [ "$failed" = 0 ]
 }
 

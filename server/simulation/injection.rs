@@ -8,8 +8,9 @@
 //! may exit and is restarted. At the end a power loss discards everything unflushed. The restarted broker must have all
 //! acknowledged data and accept more.
 //!
-//! By default every 13th operation fails, starting at `FROM`. `EVERY=1 cargo test --workspace --test simulation
-//! injection` covers all of them. `SCRIPT` selects one script, `CODE` one error and `NTH` one operation.
+//! By default every 13th operation fails, starting at `FROM`. `EVERY=1 cargo test --profile sim --workspace --test
+//! simulation injection -- --include-ignored` covers all of them. `SCRIPT` selects one script, `CODE` one error and
+//! `NTH` one operation.
 
 pub(crate) mod full;
 pub(crate) mod stuck;

@@ -1,8 +1,8 @@
 //! Checks that the simulation detects deliberately planted bugs. Each bug runs until a seed detects it. With
 //! `COUNT_ALL=1` every seed runs, and the output shows how many detect the bug.
 //!
-//! Run `cargo test --workspace --features planted --test simulation planted --
-//! --nocapture`. `SEEDS` sets the maximum number of seeds per bug and `BUG` selects one bug.
+//! Run `cargo test --profile sim --workspace --features planted --test simulation planted -- --nocapture`. `SEEDS` sets
+//! the maximum number of seeds per bug and `BUG` selects one bug.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};

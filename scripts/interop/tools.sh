@@ -34,13 +34,13 @@ topics_delete() {
   offsets --topic "t6-$RUN" --time -1 >"$WORK/out"; want "^t6-$RUN:0:0\$" "$WORK/out"
 }
 configs_topic() {
-  create "t7-$RUN"; local e="--entity-type topics --entity-name t7-$RUN"
-  configs "$e" --alter --add-config max.message.bytes=2000000,segment.bytes=1048576
-  configs "$e" --describe >"$WORK/out"; want 'max.message.bytes=2000000' "$WORK/out"; want 'segment.bytes=1048576' "$WORK/out"
-  configs "$e" --alter --delete-config segment.bytes
-  configs "$e" --describe >"$WORK/out"; deny 'segment.bytes=1048576' "$WORK/out"; want 'max.message.bytes=2000000' "$WORK/out"
-  configs "$e" --describe --all >"$WORK/out"; want 'compression.type=producer' "$WORK/out"; want 'segment.bytes=1073741824' "$WORK/out"
-  ! configs "$e" --alter --add-config no.such.config=1 >"$WORK/out" 2>&1
+  create "t7-$RUN"; local entity=(--entity-type topics --entity-name "t7-$RUN")
+  configs "${entity[@]}" --alter --add-config max.message.bytes=2000000,segment.bytes=1048576
+  configs "${entity[@]}" --describe >"$WORK/out"; want 'max.message.bytes=2000000' "$WORK/out"; want 'segment.bytes=1048576' "$WORK/out"
+  configs "${entity[@]}" --alter --delete-config segment.bytes
+  configs "${entity[@]}" --describe >"$WORK/out"; deny 'segment.bytes=1048576' "$WORK/out"; want 'max.message.bytes=2000000' "$WORK/out"
+  configs "${entity[@]}" --describe --all >"$WORK/out"; want 'compression.type=producer' "$WORK/out"; want 'segment.bytes=1073741824' "$WORK/out"
+  ! configs "${entity[@]}" --alter --add-config no.such.config=1 >"$WORK/out" 2>&1
 }
 configs_max_message_bytes() { # the config must take effect, not just appear in DescribeConfigs
   create "t8-$RUN" 1 --config max.message.bytes=1000

@@ -190,8 +190,8 @@ fn sample(
     }
 }
 
-/// Returns the bytes that the startup reserves of `shards` shards lack. A reserve counts against the limit at its full
-/// size, even if a shortage has prevented its creation.
+/// Returns the bytes missing from the startup reserves of `shards` shards. A reserve counts against the limit at its
+/// full size, even if a shortage has prevented its creation.
 fn missing_reserve_bytes(directories: &BTreeMap<String, Directory>, shards: usize) -> u64 {
     let present_bytes = |shard: usize| directories.get(&shard.to_string()).map_or(0, |it| it.bytes);
     (0..shards).map(|shard| RESERVE_BYTES.saturating_sub(present_bytes(shard))).sum()

@@ -1,4 +1,4 @@
-//! What a shard knows about its contact with the controller and with other brokers.
+//! The state of the contact between a shard, the controller and the other brokers.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;

@@ -4,11 +4,14 @@
 # Usage: scripts/chaos/rolling.sh [PROCEDURE...]   (default: restart replace-disks)
 #   restart        stop and start each node
 #   replace-disks  empty each node's disk, with controller.auto.replace.disk
-#   upgrade        start with the older build, upgrade two nodes, roll one back, upgrade all, then finalize
+#   upgrade        start with the older build, upgrade two nodes, kill one and roll it back, upgrade all, then finalize.
+#                  The load also has transactions and a compacted topic
 # Environment:
 #   BROKER        the binary under test (builds and uses the release build)
 #   OLD           for `upgrade`: the binary of the previous release. Without it, BROKER is upgraded to NEXT
 #   NEXT          for `upgrade` without OLD: a test build, which has a next version (builds one with the feature `sim`)
+#   NEW_FLAGS     for `upgrade`: flags that only the newer build gets
+#   MIN_LEVEL     for `upgrade`: the lowest corelog.version that the finalized cluster may have (1)
 #   MIXED_TEST    for `upgrade`: a shell command to run while the cluster has both builds, such as a fault test. It can
 #                 control the cluster with scripts/cluster.sh
 #   CLUSTER_PORT, CLUSTER_FLAGS, CLUSTER_NET  as in cluster.sh

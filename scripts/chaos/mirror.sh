@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Tests mirrors (engine/docs/mirroring.md) against Apache Kafka 4.4. A mirror logs in over SASL_SSL with only the ACLs
-# that it needs. Every case except `migration` copies into three nodes, and kills brokers on both sides.
+# that it needs. The cases from `records` to `flink` copy into three nodes, and kill brokers on both sides.
 #   scripts/chaos/mirror.sh [CASE...]   (all)
 #     migration        a producer and a group move from one Kafka node to one Corelog node
 #     records          all codecs, LogAppendTime, aborted transactions, and a compacted, a trimmed and a tiered topic
@@ -12,17 +12,28 @@
 #     groups-consumer  the same with group.protocol=consumer
 #     streams          the exactly-once word count of kill-streams.sh moves
 #     flink            the job of flink.sh moves with a savepoint
+#     promoted         kafka-go, kafka-python 2.0.2, Sarama, KafkaJS, librdkafka and Java read exactly the produced
+#                      records of promoted partitions, and wait quietly at a promotion that is the last event
+#     promoted-by-0.1.0  the same after release 0.1.0 has promoted the partitions. The stored bytes must not change
+#     procedures       the steps of migration.md from three Kafka brokers with TLS and SCRAM, then the failover and the
+#                      fail-back of disaster-recovery.md. Each stage must keep the records, offsets and topic configs
+#     killed-promotions  promotions into three nodes. A random node is killed at a random moment of each
 # The last line is "N passed, N failed". The logs of a failed case are kept.
 #   BROKER        the binary under test (builds and uses the release build)
+#   BROKER_0_1_0  the binary of release 0.1.0 (built once from this repository's history)
+#   PROMOTIONS    number of promotions in `killed-promotions` (30)
+#   SEED          repeats the random choices of `killed-promotions` (random)
 #   KAFKA_LIBS    directory of Kafka 4.4 jars (downloaded once with Maven)
 #   TIMEOUT       seconds after which a wait counts as a hang (180)
 #   MIRROR_CACHE  cache directory for the client programs ($XDG_CACHE_HOME/corelog-mirror)
-# Needs a JDK and Maven, and Go for the groups.
+# Needs a JDK and Maven, Go for the groups, and Go and npm for the promoted partitions.
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 KAFKA_VERSION=4.4.0 source "$ROOT/scripts/lib/kafka-libs.sh"
 source "$ROOT/scripts/lib/python-client.sh"
 source "$ROOT/scripts/lib/binaries.sh"
+source "$ROOT/scripts/lib/releases.sh"
 build_broker
+if [[ $# = 0 || " $* " == *" promoted-by-0.1.0 "* ]]; then use_broker_0_1_0; fi
 export KAFKA_LIBS
 exec "$PYTHON" -u "$ROOT/scripts/chaos/mirror/cases.py" "$@"

@@ -19,7 +19,7 @@ from clients import (
     RawProducers,
     commit,
     committed,
-    franz_command,
+    go_command,
     high_watermark,
     java_command,
     java_libs,
@@ -34,7 +34,10 @@ from clients import (
 )
 from clusters import KAFKA_LIBS, TIMEOUT_S, Corelog, Kafka, Lab, Mirror, Proxy, require, same, wait
 from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, Producer
+from killed_promotions import killed_promotions
 from open_transactions import end_open_transactions
+from procedures import procedures
+from promoted import promoted, promoted_by_0_1_0
 
 # In the order of their numbers in a batch's attributes.
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
@@ -376,7 +379,7 @@ def groups(lab, protocol):
     commands = {
         "java": java_command(lab, HERE / "Member.java"),
         "librdkafka": python_command("member"),
-        "franz-go": franz_command(),
+        "franz-go": go_command(HERE / "franz"),
     }
     proxies = {moment: Proxy(lab) for moment in ["before", "during", "after"]}
     source, target = start_clusters(lab, proxies=proxies.values())
@@ -538,6 +541,10 @@ CASES = {
     "groups-consumer": lambda lab: groups(lab, "consumer"),
     "streams": streams,
     "flink": flink,
+    "promoted": promoted,
+    "promoted-by-0.1.0": promoted_by_0_1_0,
+    "procedures": procedures,
+    "killed-promotions": killed_promotions,
 }
 
 

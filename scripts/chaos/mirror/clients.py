@@ -57,11 +57,22 @@ def python_command(application):
     return [sys.executable, "-u", HERE / "applications.py", application]
 
 
-def franz_command():
-    binary = cached("franz", sorted((HERE / "franz").iterdir()))
+def go_command(folder):
+    binary = cached(folder.name, sorted([*folder.glob("go.*"), *folder.glob("*.go")]))
     if not binary.exists():
-        subprocess.run(["go", "build", "-buildvcs=false", "-o", binary, "."], cwd=HERE / "franz", check=True)
+        subprocess.run(["go", "build", "-buildvcs=false", "-o", binary, "."], cwd=folder, check=True)
     return [binary]
+
+
+def installed(package, command):
+    """Returns a directory into which `command`, with that directory as its last argument, has installed a package."""
+    folder = CACHE / package
+    if not (folder / ".complete").exists():
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir(parents=True)
+        subprocess.run([*command, folder], check=True)
+        (folder / ".complete").touch()
+    return folder
 
 
 def offset(cluster, topic, partition, spec):

@@ -30,6 +30,10 @@ SETTINGS = [
     "auto.create.topics.enable=false",
     "sasl.enabled.mechanisms=SCRAM-SHA-512",
 ]
+# The flag that lets a mirror command continue although it could not count something, and the commands that get it.
+# The cases run `resync` and `attach` only while the source responds, so those commands must succeed without the flag.
+ACCEPT_UNKNOWN = "--accept-unknown"
+COMMANDS_WITHOUT_SOURCE = ["failover"]
 
 
 def require(condition, message):
@@ -121,12 +125,14 @@ class Proxy:
 class LabCluster(Cluster):
     """The common part of Kafka and Corelog. `nodes`, `ports` and `secure_ports` are indexed by node id."""
 
-    def __init__(self, lab, name, size):
+    def __init__(self, lab, name, size, binary=BINARY):
         self.lab = lab
+        # The TLS and SASL settings of the librdkafka clients.
+        self.login = {}
         self.ports = {node: free_port() for node in range(1, size + 1)}
         self.secure_ports = {node: free_port() for node in self.ports}
         addresses = {node: f"127.0.0.1:{port}" for node, port in self.ports.items()}
-        super().__init__(BINARY, addresses, name=name, command_log=lab.work / "commands.log", timeout=TIMEOUT_S + 60)
+        super().__init__(binary, addresses, name=name, command_log=lab.work / "commands.log", timeout=TIMEOUT_S + 60)
         self.address = self.bootstrap()
         self.secure_address = ",".join(f"127.0.0.1:{port}" for port in self.secure_ports.values())
         lab.clusters.append(lab.enter_context(self))
@@ -135,7 +141,7 @@ class LabCluster(Cluster):
         """Returns the settings of a librdkafka client. An underscore in a name stands for a dot."""
         # The clients would log every lost connection.
         settings = {"bootstrap.servers": self.address, "log_level": 2, "reconnect.backoff.max.ms": 500}
-        return settings | {name.replace("_", "."): value for name, value in more.items()}
+        return settings | self.login | {name.replace("_", "."): value for name, value in more.items()}
 
     def admin(self, request):
         """Returns the result of the only future that `request` gets from a new admin client."""
@@ -179,10 +185,10 @@ class Kafka(LabCluster):
 
     def __init__(self, lab, size=1, proxies=(), libs=KAFKA_LIBS, settings=()):
         super().__init__(lab, "kafka", size)
-        controller_port = free_port()
+        self.controller_port = free_port()
         for node, port in self.ports.items():
             ports = {"PLAINTEXT": port, "SASL_SSL": self.secure_ports[node]}
-            ports |= {"CONTROLLER": controller_port} if node == 1 else {}
+            ports |= {"CONTROLLER": self.controller_port} if node == 1 else {}
             advertised = dict(ports)
             for number, proxy in enumerate(proxies):
                 proxy.switch(free_port())
@@ -190,7 +196,8 @@ class Kafka(LabCluster):
                 advertised[f"PROXY{number}"] = proxy.port
             listeners = lambda ports: ",".join(f"{name}://127.0.0.1:{port}" for name, port in ports.items())
             protocols = {name: "PLAINTEXT" for name in [*ports, "CONTROLLER"]} | {"SASL_SSL": "SASL_SSL"}
-            command = [SCRIPTS / "interop/kafka-server.sh", libs, lab.work / f"kafka-{node}", port, controller_port]
+            command = [SCRIPTS / "interop/kafka-server.sh", libs, lab.work / f"kafka-{node}"]
+            command += [port, self.controller_port]
             command += [
                 f"node.id={node}",
                 "process.roles=broker,controller" if node == 1 else "process.roles=broker",
@@ -234,10 +241,13 @@ class Kafka(LabCluster):
 
 
 class Corelog(LabCluster):
-    """Corelog, with a replica of each partition on every node. Node 1 advertises `proxy` for SASL_SSL."""
+    """Corelog, with a replica of each partition on every node.
 
-    def __init__(self, lab, size=3, name="corelog", proxy=None):
-        super().__init__(lab, name, size)
+    Node 1 advertises `proxy` for SASL_SSL, and `plaintext_proxy` for PLAINTEXT.
+    """
+
+    def __init__(self, lab, size=3, name="corelog", proxy=None, plaintext_proxy=None, binary=BINARY):
+        super().__init__(lab, name, size, binary)
         self.mirror_dir = lab.work / f"{name}-mirrors"
         self.mirror_dir.mkdir()
         users = lab.work / "users"
@@ -247,7 +257,7 @@ class Corelog(LabCluster):
         controllers = controller_list({node: f"127.0.0.1:{free_port()}" for node in self.ports})
         settings = [*SETTINGS, f"default.replication.factor={size}", f"min.insync.replicas={size // 2 + 1}"]
         for node, port in self.ports.items():
-            command = [BINARY, "--data-dir", lab.work / f"{name}-{node}", "--mirror-dir", self.mirror_dir]
+            command = [binary, "--data-dir", lab.work / f"{name}-{node}", "--mirror-dir", self.mirror_dir]
             command += ["--http=off", "--memory=512MiB", "--journal=64MiB", "--shards=2", "--audit-log=off"]
             command += [f"--listen=PLAINTEXT://127.0.0.1:{port}", "--scram-users", users]
             command += [f"--listen=SASL_SSL://127.0.0.1:{self.secure_ports[node]}", "--tls-cert", lab.certificate]
@@ -257,6 +267,9 @@ class Corelog(LabCluster):
             if proxy and node == 1:
                 proxy.switch(self.secure_ports[node])
                 command += [f"--advertise=SASL_SSL://{proxy.address}"]
+            if plaintext_proxy and node == 1:
+                plaintext_proxy.switch(port)
+                command += [f"--advertise=PLAINTEXT://{plaintext_proxy.address}"]
             self.start(node, Broker(command, lab.work / f"{name}-{node}.log"))
         for node in self.nodes:
             self.await_ready(node)
@@ -271,10 +284,13 @@ class Corelog(LabCluster):
 
 
 class Mirror:
-    """A mirror on the cluster `target`. The constructor creates it with the `flags` of `corelog mirror create`."""
+    """A mirror on the cluster `target`. The constructor creates it with the `flags` of `corelog mirror create`.
 
-    def __init__(self, source, target, flags):
-        self.name = source.name
+    By default, a mirror has the name of its source.
+    """
+
+    def __init__(self, source, target, flags, name=None):
+        self.name = name or source.name
         self.target = target
         (target.mirror_dir / f"{self.name}.properties").write_text(
             f"bootstrap.servers={source.secure_address}\n"
@@ -285,9 +301,13 @@ class Mirror:
             f"ssl.truststore.location={source.lab.ca}\n"
         )
         self.run("create", flags)
-        target.lab.say(f"created the mirror of {self.name}")
+        if "--dry-run" not in flags:
+            target.lab.say(f"created the mirror {self.name}")
 
     def run(self, command, flags="", statuses=(0,)):
+        # Release 0.1.0 does not have the flag.
+        if command in COMMANDS_WITHOUT_SOURCE and ACCEPT_UNKNOWN in self.target.run(f"mirror {command} --help", []):
+            flags += f" {ACCEPT_UNKNOWN}"
         return self.target.run(f"mirror {command} {self.name} {flags}", statuses=statuses)
 
     def status(self):

@@ -75,14 +75,23 @@ def fetch(topic, parts, wait_ms=500, min_bytes=1, max_bytes=50 << 20, partition_
     return head + b"".join(struct.pack(">iqi", partition, offset, partition_max_bytes) for partition, offset in parts)
 
 
+def connect(port, timeout=30, receive_buffer=None, host="127.0.0.1", source=None):
+    """Returns a connected socket. `source` is the client's own address, in the same family as `host`."""
+    family, _, _, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+    connection = socket.socket(family)
+    if receive_buffer:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_buffer)
+    connection.settimeout(timeout)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    if source:
+        connection.bind(socket.getaddrinfo(source, 0, family)[0][4])
+    connection.connect(address)
+    return connection
+
+
 class Client:
-    def __init__(self, port, timeout=30, receive_buffer=None):
-        self.socket = socket.socket()
-        if receive_buffer:
-            self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, receive_buffer)
-        self.socket.settimeout(timeout)
-        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self.socket.connect(("127.0.0.1", port))
+    def __init__(self, port, timeout=30, receive_buffer=None, host="127.0.0.1", source=None):
+        self.socket = connect(port, timeout, receive_buffer, host, source)
         self.correlation = 0
 
     def frame(self, name, version, body):

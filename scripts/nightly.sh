@@ -14,7 +14,10 @@
 #   FUZZ_SECONDS   duration of each fuzz target (600)
 #   SOAK_HOURS     duration of the soak test (2)
 #   ARCHIVE        existing release archive for the soak test (a new one from server/deploy/build.sh)
-#   BROKER         existing broker binary for flink, burrow, mirror and the emulated x86-64 machines (a new build)
+#   BROKER         existing broker binary for flink, burrow, mirror, mixed-cluster, acl-ranges and the emulated x86-64
+#                  machines (a new build)
+#   BROKER_0_1_0   binary of release 0.1.0, for mirror and mixed-cluster (built once from this repository's history)
+#   PROMOTIONS     promotions with a killed node in the step `mirror` (30)
 #   CARGO          cargo command (cargo)
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
@@ -25,8 +28,8 @@ export CARGO_INCREMENTAL=0 REQUIRE_IO_URING=1
 
 ALL_STEPS=(deny advisories models strict-tests release-scripts planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds
   combined-seeds mirror-seeds schema-seeds large-failover requests http-requests http-api fuzz faults kill9 kill-streams
-  flink burrow mirror rolling power-cut large-machines old-kernel aarch64 many-cpus no-io-uring epoll log-cleanup cli
-  explain avro-compatibility workflows deploy soak)
+  flink burrow mirror rolling mixed-cluster acl-ranges power-cut large-machines old-kernel aarch64 many-cpus no-io-uring
+  epoll log-cleanup cli explain avro-compatibility workflows deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -107,8 +110,16 @@ step_kill9() { build_release; scripts/chaos/kill9.sh; }
 step_kill_streams() { build_release; scripts/chaos/kill-streams.sh; PROTOCOL=streams scripts/chaos/kill-streams.sh; }
 step_flink() { scripts/chaos/flink.sh; }
 step_burrow() { scripts/chaos/burrow.sh; }
-step_mirror() { install_missing javac:default-jdk-headless mvn:maven go:golang-go; scripts/chaos/mirror.sh; }
+step_mirror() {
+  install_missing javac:default-jdk-headless mvn:maven go:golang-go node:nodejs npm:npm
+  scripts/chaos/mirror.sh
+}
 step_rolling() { build_release; scripts/chaos/rolling.sh restart replace-disks upgrade; }
+step_mixed_cluster() { scripts/chaos/mixed-cluster.sh; }
+step_acl_ranges() {
+  install_missing java:default-jdk-headless mvn:maven ip:iproute2 unshare:util-linux
+  scripts/security/acl-ranges.sh
+}
 step_power_cut() {
   local failed=0
   prepare_emulator

@@ -17,6 +17,7 @@ use corelog_broker::security::node::{Security, SecurityConfig};
 use engine::invariants::{CHECK_INTERVAL, InvariantMonitor};
 use engine::mirror::{NodeMirrors, SourceConfig, SourceConfigs};
 use engine::node::{BypassPolicy, ClusterConfig, Core, JournalLocation, MaxDisk, NodeConfig, node_mailboxes};
+use engine_control::quorum::cluster_id::ChosenClusterId;
 use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
 use engine_metadata::metadata::configs::broker_configs::Settings;
@@ -175,6 +176,8 @@ pub(crate) struct Broker {
     mirror_source: RefCell<Option<Arc<dyn SourceConfigs>>>,
     /// The disk limit of the broker's later runs.
     pub(crate) max_disk: Cell<Option<MaxDisk>>,
+    /// The `--cluster-id` of later starts.
+    pub(crate) cluster_id: RefCell<Option<ChosenClusterId>>,
     /// True between `fill_disks` and `restore_disk_space`.
     pub(crate) has_full_disk: Cell<bool>,
     ready: Rc<Cell<bool>>,
@@ -202,6 +205,7 @@ impl Broker {
             remote_store: RefCell::default(),
             mirror_source: RefCell::default(),
             max_disk: Cell::new(None),
+            cluster_id: RefCell::default(),
             has_full_disk: Cell::new(false),
             deletion_step_bytes: Cell::new(DELETION_STEP_BYTES),
             ready,
@@ -292,7 +296,7 @@ impl Broker {
             data_dirs: self.data_dirs.borrow().clone(),
             retired_dirs: 0,
             metadata_dir: None,
-            cluster_id: None,
+            cluster_id: self.cluster_id.borrow().clone(),
             initial_records: Vec::new(),
             journal_location: self.journal_location(),
             deletion_step_bytes: self.deletion_step_bytes.get(),

@@ -24,6 +24,7 @@
 //! parallelism (default 2). `SEED=123 cargo test --workspace --test simulation NAME` replays one seed of the named
 //! test; add `CORELOG_LOG=info` for the broker's log.
 
+mod aborts;
 mod classic;
 mod clients;
 mod cluster;
@@ -140,6 +141,13 @@ const COMBINED: WorkloadSpec = WorkloadSpec {
 /// The combined workload on a cluster that is mirrored, and after a promotion or a failover on its mirror.
 const MIRRORED: WorkloadSpec = WorkloadSpec { run_seed: replicated::combined::mirrored::run_seed, ..COMBINED };
 
+/// A mirror whose source is restored, rebuilt or cut off, with full disks, `--max-disk` and a return to the source.
+const MIRROR_DISASTERS: WorkloadSpec = WorkloadSpec {
+    run_seed: replicated::mirrored::disasters::run_seed,
+    min_acknowledged: replicated::mirrored::disasters::MIN_RECORDS,
+    injects: |_| false,
+};
+
 /// The schema registries of three brokers.
 const SCHEMAS: WorkloadSpec = WorkloadSpec {
     run_seed: replicated::schemas::run_seed,
@@ -251,6 +259,7 @@ seeded_tests!(mod cluster_seeds {
     three_brokers_keep_acknowledged_records: THREE_BROKERS, 8;
     features_work_in_combination: COMBINED, 6;
     mirror_takes_over_from_its_source: MIRRORED, 2;
+    mirror_survives_its_worst_day: MIRROR_DISASTERS, 12;
     registries_never_give_an_id_two_schemas: SCHEMAS, 3;
     corruption_on_one_replica_is_repaired: REPAIRS, 2;
     compacted_replicas_converge: COMPACTED, 6;

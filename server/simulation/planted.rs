@@ -15,7 +15,8 @@ use crate::replicated::{
 };
 use crate::report::{WorkloadSpec, check_seed, panic_message};
 use crate::{
-    COMBINED, COMPACTED, COORDINATORS, MOVING_COORDINATORS, RECORDS, REPAIRS, THREE_BROKERS, TIERED, env_number,
+    COMBINED, COMPACTED, COORDINATORS, MIRROR_DISASTERS, MOVING_COORDINATORS, RECORDS, REPAIRS, THREE_BROKERS, TIERED,
+    env_number,
 };
 
 /// Bugs that need the group and transaction workload.
@@ -71,6 +72,9 @@ fn symptom(bug: Option<Bug>) -> &'static str {
         Some(Bug::AddedSharePartitionStartsAtEnd | Bug::ShareStartOnlyInMemory) => "never received",
         Some(Bug::ArchivesAfterFailedDeadLetter) => "no dead letter",
         Some(Bug::SlowConsumerMissesBlock) => "the slow consumer is stuck",
+        Some(Bug::MirrorDisplacesOwnRecords) => "M25",
+        Some(Bug::MirrorTrustsDamagedSource) => "M26",
+        Some(Bug::MirrorReportsStaleEnd) => "M27",
         _ => "",
     }
 }
@@ -117,7 +121,8 @@ fn planted_bugs_are_found() {
                 .chain(Bug::CLUSTER_BUGS)
                 .chain(Bug::COMPACTED_REPLICA_BUGS)
                 .chain(Bug::TIERED_BUGS)
-                .chain(Bug::COMBINED_BUGS);
+                .chain(Bug::COMBINED_BUGS)
+                .chain(Bug::MIRROR_DISASTER_BUGS);
             all.filter(|bug| *only == format!("{bug:?}")).collect()
         }
         None => [
@@ -126,6 +131,7 @@ fn planted_bugs_are_found() {
             &Bug::COMPACTED_REPLICA_BUGS,
             &Bug::TIERED_BUGS,
             &Bug::COMBINED_BUGS,
+            &Bug::MIRROR_DISASTER_BUGS,
         ]
         .concat(),
     };
@@ -152,6 +158,8 @@ fn planted_bugs_are_found() {
             COORDINATORS
         } else if bug == Bug::RepeatsEndedTransaction {
             MOVING_COORDINATORS
+        } else if Bug::MIRROR_DISASTER_BUGS.contains(&bug) {
+            MIRROR_DISASTERS
         } else if Bug::COMBINED_BUGS.contains(&bug) {
             COMBINED
         } else if Bug::TIERED_BUGS.contains(&bug) {

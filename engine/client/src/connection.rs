@@ -77,8 +77,16 @@ pub struct FrameReader {
 impl FrameReader {
     /// Reads the next frame. Not cancel-safe: dropping the future loses buffered data.
     pub async fn next(&mut self) -> Result<Bytes> {
+        Ok(self.next_within(usize::MAX).await?.expect("the read has no limit"))
+    }
+
+    /// Like [`FrameReader::next`], but returns `None` once at least `bytes` further bytes have not completed the frame.
+    /// The next call then continues with that frame.
+    pub async fn next_within(&mut self, bytes: usize) -> Result<Option<Bytes>> {
+        let max_len = self.buffer.len().saturating_add(bytes);
         loop {
-            if let Some(frame) = next_frame(&mut self.buffer, self.max_frame)? {
+            let frame = next_frame(&mut self.buffer, self.max_frame)?;
+            if frame.is_some() || self.buffer.len() >= max_len {
                 return Ok(frame);
             }
             let known = declared_size(&self.buffer, self.max_frame)?.map_or(0, |size| size + PREFIX_BYTES);

@@ -40,6 +40,7 @@ fuzz_target!(|input: &[u8]| {
         last_leader_epoch: None,
         first_open_offset: None,
         delete_retention_ms: (how & 2 != 0).then_some(0),
+        is_short_of_space: false,
     };
     let mut copy = PartitionCopy::default();
     let mut position = Position::INITIAL;

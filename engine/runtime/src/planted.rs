@@ -198,6 +198,9 @@ pub enum Bug {
     /// Deliberate bug: compaction treats a producer's committed records as aborted if they follow an aborted
     /// transaction.
     AbortOutlivesMarker,
+    /// Deliberate bug: compaction gives the index entry of a skipped abort marker to the producer's next abort marker,
+    /// and reads list that entry.
+    AbortEntryMisplaced,
     /// Deliberate bug: compaction removes a transaction's marker before its records.
     MarkerBeforeItsData,
     /// Deliberate bug: after compaction has merged several segments, the first original segment is kept instead of the
@@ -742,6 +745,12 @@ pub enum Bug {
     MirrorAttachesBeyondCut,
     /// Deliberate bug: a consumer's leader epoch of the source is looked up in the local log (M23).
     MirrorLooksUpSourceEpoch,
+    /// Deliberate bug: `--max-disk` deletes a cluster's own records to give a copy more space (M25).
+    MirrorDisplacesOwnRecords,
+    /// Deliberate bug: ACLs, configs and group offsets are copied from a source that has lost its history (M26).
+    MirrorTrustsDamagedSource,
+    /// Deliberate bug: the last known end of a silent source counts as its current end (M27).
+    MirrorReportsStaleEnd,
     /// Deliberate bug: a mirror trusts a time of completeness that is in the future, so a long absence looks like none
     /// after its clock has gone back (M12).
     MirrorTrustsFutureTime,

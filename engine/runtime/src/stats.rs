@@ -291,6 +291,8 @@ pub struct HousekeepingStats {
     /// The number of partitions that cannot be fully compacted, because their log compaction failed recently or is
     /// blocked.
     pub uncleanable: Gauge,
+    /// How often a follower has emptied its log, because its leader had removed a tombstone that it had yet to copy.
+    pub restarted_copies: Counter,
     /// Bytes of internal topics that coordinators have replayed to load their state.
     pub coordinator_loaded_bytes: Counter,
     /// Segment bytes that the background corruption check has verified.

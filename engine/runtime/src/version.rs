@@ -43,11 +43,13 @@ pub struct Version(pub u8);
 impl Version {
     /// The version of release 0.1.0. The frame header has its encoding in every version.
     pub const V1: Version = Version(1);
+    /// The version after release 0.1.0. `server/docs/upgrading.md` lists its additions.
+    pub const V2: Version = Version(2);
 
     /// The oldest version that this build can read and write.
     pub const OLDEST: Version = Version::V1;
     /// The newest version of this build. A node uses it unless `corelog.version.max` names another.
-    pub const LATEST: Version = Version::V1;
+    pub const LATEST: Version = Version::V2;
     /// The newest version that a release has frozen.
     pub const RELEASED: Version = Version::V1;
 

@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, anyhow, ensure};
 use engine_client::error::check_with_message;
-use engine_control::controller::mirrors::{MirrorChange, SourceTopic, unknown_mirror};
+use engine_control::controller::mirrors::{MirrorChange, SourceTopic, check_exclude_pattern, unknown_mirror};
+use engine_control::controller::topics::MAX_PARTITIONS_PER_REQUEST;
 use engine_control::controller::{ControllerReply, ControllerRequest};
-use engine_coordinator::coordinator::pattern::Pattern;
 use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::configs::topic_configs::is_read_only;
 use engine_metadata::metadata::image::Topic;
@@ -27,12 +27,12 @@ use super::api::{
     Action, Created, Cuts, DigestRequest, Digests, MAX_LISTED, MAX_NAMED_TOPICS, MAX_PAGE_PARTITIONS, MirrorList,
     MirrorRequest, MirrorSettings, TopicOutcome, TopicPage, TopicStatus,
 };
+use super::patterns::Patterns;
 use super::progress::{self, partitions_of};
+use super::rounds::trial;
 use super::source::{Source, SourceConnection, TopicMetadata, describe};
-use super::{Mirroring, Snapshot, digests, lock, runner};
+use super::{Mirroring, Snapshot, configs, digests, lock, runner};
 
-/// The longest pattern, in bytes.
-const MAX_PATTERN_BYTES: usize = 32 << 10;
 /// The lowest `--rate`, in bytes per second.
 const MIN_RATE: u64 = 1 << 10;
 /// How long a request waits for a status that has the current metadata.
@@ -82,12 +82,6 @@ pub(super) async fn ask_source<T: DeserializeOwned>(
     })
 }
 
-/// Compiles a pattern away from the core, because that can take tens of milliseconds.
-pub(super) async fn compile(mirroring: &Mirroring, pattern: &str) -> Result<Pattern, String> {
-    let pattern = pattern.to_owned();
-    mirroring.io().spawn_blocking(move || Pattern::compile(&pattern)).await.map_err(|error| error.to_string())?
-}
-
 /// Answers a request with the JSON of the type that the request names.
 ///
 /// # Errors
@@ -106,14 +100,16 @@ pub async fn serve(mirroring: &Rc<Mirroring>, request: MirrorRequest) -> Result<
     check_name(&name).map_err(invalid)?;
     let call = Call { mirroring, image: &image, name: &name };
     let change = match action {
-        Action::Create { settings, is_dry_run } => return Ok(json(&call.create(settings, is_dry_run).await?)),
+        Action::Create { settings, excluded_topics, is_dry_run } => {
+            return Ok(json(&call.create(settings, excluded_topics, is_dry_run).await?));
+        }
         Action::Topics(after) => return Ok(json(&page(&call.snapshot().await?.topics, after))),
         Action::Digests(request) => return Ok(json(&call.digests(&request).await?)),
         Action::Resync { topics, is_dry_run } => return Ok(json(&call.replace(&topics, false, is_dry_run).await?)),
         Action::Attach { topics, is_dry_run } => return Ok(json(&call.replace(&topics, true, is_dry_run).await?)),
-        Action::Alter { before, after, retries } => {
-            call.check_settings(&after).await?;
-            MirrorChange::Alter(before, after, retries)
+        Action::Alter { before, after, retries, excluded_topics } => {
+            call.check_settings(&after, excluded_topics.as_deref().unwrap_or_default()).await?;
+            MirrorChange::Alter { before, after, retries, excluded_topics }
         }
         Action::Delete { deletes_topics } => MirrorChange::Delete(deletes_topics),
         Action::Promote { topics, needs_fence } => MirrorChange::Promote(call.ids(topics)?, needs_fence),
@@ -213,38 +209,38 @@ impl Call<'_> {
         Err(ApiError::new(ErrorCode::RequestTimedOut, "The status of the mirror is not known yet."))
     }
 
-    /// Returns the pattern of the topics.
-    async fn check_settings(&self, settings: &MirrorSettings) -> Result<Pattern, ApiError> {
+    async fn check_settings(&self, settings: &MirrorSettings, excluded_topics: &str) -> Result<Patterns, ApiError> {
         if settings.rate.is_some_and(|rate| rate < MIN_RATE) {
             return Err(invalid("--rate must be at least 1 KiB per second."));
         }
-        let check = async |flag: &str, pattern: &str| match pattern.len() <= MAX_PATTERN_BYTES {
-            true => compile(self.mirroring, pattern).await.map_err(|reason| {
-                invalid(format!("{flag} is not a valid regular expression: {reason:.200}. To select all, use '.*'."))
-            }),
-            false => Err(invalid(format!("{flag} can have at most {MAX_PATTERN_BYTES} bytes."))),
-        };
-        if let Some(groups) = &settings.groups {
-            check("--groups", groups).await?;
-        }
-        check("--topics", &settings.topics).await
+        check_exclude_pattern(self.image, excluded_topics)?;
+        Patterns::compile(self.mirroring, settings, excluded_topics).await.map_err(invalid)
     }
 
-    async fn create(&self, settings: MirrorSettings, is_dry_run: bool) -> Result<Created, ApiError> {
-        let mut pattern = self.check_settings(&settings).await?;
+    async fn create(
+        &self,
+        settings: MirrorSettings,
+        excluded_topics: String,
+        is_dry_run: bool,
+    ) -> Result<Created, ApiError> {
+        let mut patterns = self.check_settings(&settings, &excluded_topics).await?;
         let mut connection = Source::new(self.mirroring, self.name, None).bootstrap().await.map_err(failed)?;
-        let metadata = connection.all_metadata(&mut |name| pattern.is_match(name) == Ok(true)).await.map_err(failed)?;
+        let metadata = connection.all_metadata(&mut |name| patterns.topics.selects(name)).await.map_err(failed)?;
+        let source_cluster_id = connection.cluster_id.clone();
+        drop(connection);
+        let source = Source::new(self.mirroring, self.name, Some(&source_cluster_id));
         let conflicts = || metadata.topics.keys().filter(|name| self.image.topic(name).is_some());
         let created = Created {
-            source_cluster_id: connection.cluster_id.clone(),
+            source_cluster_id: source_cluster_id.clone(),
             topics: metadata.topics.len(),
             partitions: metadata.topics.values().flatten().map(|topic| topic.leaders.len()).sum(),
             conflicts: conflicts().count(),
             conflicting_topics: conflicts().take(MAX_LISTED).cloned().collect(),
+            problems: Box::pin(trial::run(self.mirroring, source, &settings, &mut patterns, &metadata)).await,
         };
         if !is_dry_run {
             let now_ms = self.mirroring.io().wall_clock_ms();
-            let change = MirrorChange::Create(settings, created.source_cluster_id.clone(), now_ms);
+            let change = MirrorChange::Create { settings, source_cluster_id, now_ms, excluded_topics };
             submit_one(self.mirroring, self.name, change).await?;
         }
         Ok(created)
@@ -271,15 +267,18 @@ impl Call<'_> {
             return Err(ApiError::new(ErrorCode::NotLeaderOrFollower, "This broker does not lead the partition."));
         }
         let id = PartitionId { topic_id, partition: request.partition };
-        digests::read(self.mirroring, &source, (id, source_id), request).await.map_err(failed)
+        let shared = self.mirroring.node.of(self.name);
+        let rate = digests::RateLimit { shared, bytes_per_second: self.mirror()?.settings.rate };
+        digests::read(self.mirroring, (&source, &rate), (id, source_id), request).await.map_err(failed)
     }
 
-    /// Attaches topics, or else deletes them for a resync. The source must have each topic.
+    /// Attaches topics, or else replaces them by empty copies. The source must have each topic.
     async fn replace(&self, names: &[String], attaches: bool, is_dry_run: bool) -> Result<Vec<TopicOutcome>, ApiError> {
         if names.len() > MAX_NAMED_TOPICS {
             return Err(invalid(format!("One request can name at most {MAX_NAMED_TOPICS} topics.")));
         }
-        let mut pattern = self.check_settings(&self.mirror()?.settings).await?;
+        let excluded_topics = self.image.mirrors.exclude_pattern(self.name);
+        let mut patterns = self.check_settings(&self.mirror()?.settings, excluded_topics).await?;
         let find =
             |name: &String| self.image.topic(name).ok_or_else(|| invalid(format!("There is no topic {name:.249}.")));
         let topics =
@@ -295,16 +294,27 @@ impl Call<'_> {
             let logs: Option<Vec<&MirrorProgress>> =
                 partitions_of(self.image, topic.id).map(|id| progress.get(&id)).collect();
             let is_copy = self.own_topic(name).is_ok() && self.image.mirrors.is_copying(topic.id);
-            let change = match metadata.topics.get(name).and_then(|it| it.as_ref().ok()) {
-                _ if pattern.is_match(name) != Ok(true) => Err("The mirror's --topics does not match it.".to_owned()),
+            let source = metadata.topics.get(name).and_then(|it| it.as_ref().ok());
+            let cuts = match source.filter(|_| !is_copy) {
+                Some(source) => self.cuts_of(&mut connection, topic, source).await,
+                None => Err(anyhow!("the topic has no cuts")),
+            };
+            let stranded_offsets = match is_copy {
+                true => source.is_some_and(|source| self.is_unchanged_copy(topic, source, &progress)).then_some(0),
+                false => cuts.as_ref().ok().zip(logs.as_deref()).map(|(cuts, logs)| count_stranded(cuts, logs)),
+            };
+            let sentence = |error| failed(error).message.unwrap_or_default().to_string();
+            let change = match source {
+                _ if !patterns.topics.selects(name) => {
+                    Err("The mirror's --topics does not match it, or its --exclude-topics does.".to_owned())
+                }
                 None => Err("The source does not have it, so this may be the last copy. See `failover`.".to_owned()),
                 _ if is_copy && attaches => Err("The mirror copies it already.".to_owned()),
                 _ if !is_copy && !is_read_only(&topic.configs) => Err("Set read.only=true on it first.".to_owned()),
                 Some(source) if attaches => {
-                    let attachment = self.attachment(&mut connection, topic, source, logs.as_deref()).await;
-                    attachment.map_err(|error| failed(error).message.unwrap_or_default().to_string())
+                    cuts.and_then(|cuts| self.attachment(topic, source, &cuts, logs.as_deref())).map_err(sentence)
                 }
-                Some(_) => Ok(MirrorChange::Resync(BTreeSet::from([topic.id]))),
+                Some(source) => self.resync(&mut connection, topic, source).await.map_err(sentence),
             };
             let refusal = match change {
                 Ok(_) if is_dry_run => None,
@@ -315,43 +325,97 @@ impl Call<'_> {
                 Err(refusal) => Some(refusal),
             };
             let offsets = logs.map(|logs| logs.iter().map(|log| (log.end - log.start).max(0) as u64).sum());
-            outcomes.push(TopicOutcome { topic: name.to_owned(), offsets, refusal });
+            outcomes.push(TopicOutcome { topic: name.to_owned(), offsets, stranded_offsets, refusal });
         }
         Ok(outcomes)
     }
 
-    /// Returns the change that attaches `topic`, if the source has been promoted from it and has all its records.
-    async fn attachment(
+    /// Returns the source's cuts, if its topic has been promoted from `topic`.
+    async fn cuts_of(
         &self,
         connection: &mut SourceConnection,
         topic: &Topic,
         source: &TopicMetadata,
-        logs: Option<&[&MirrorProgress]>,
-    ) -> anyhow::Result<MirrorChange> {
+    ) -> anyhow::Result<Cuts> {
         let request = MirrorRequest::Cuts(topic.name.clone());
         let cuts: Cuts =
             ask_source(self.mirroring, connection, &request).await.context("cannot read the source's cuts")?;
         let is_pair = cuts.source_topic_id == topic.id.to_string() && cuts.topic_id == source.id.to_string();
-        ensure!(is_pair, "the source's topic has not been copied from this one; use `resync`");
-        let logs = logs.context("a local partition has no leader")?;
-        ensure!(logs.len() <= cuts.partitions.len(), "the source has not copied all its partitions; use `resync`");
-        for (partition, (log, (cut, _))) in logs.iter().zip(&cuts.partitions).enumerate() {
-            ensure!(
-                log.end <= *cut || planted!(MirrorAttachesBeyondCut),
-                "partition {partition} has stranded records from offset {cut} to {}; save them, and use `resync`",
-                log.end
-            );
-        }
-        let now_ms = self.mirroring.io().wall_clock_ms();
-        let source = SourceTopic {
+        ensure!(is_pair, "the source's topic has not been copied from this one; save its records, and use `resync`");
+        Ok(cuts)
+    }
+
+    /// Returns true if the source is known to continue every partition of the copy `topic` (M10).
+    fn is_unchanged_copy(
+        &self,
+        topic: &Topic,
+        source: &TopicMetadata,
+        progress: &BTreeMap<PartitionId, MirrorProgress>,
+    ) -> bool {
+        let is_checked = |id: PartitionId| {
+            let epoch = source.leaders.get(id.partition as usize).map(|(_, epoch)| *epoch);
+            epoch.is_some() && progress.get(&id).is_some_and(|it| it.checked_epoch == epoch)
+        };
+        source.is_topic(self.image.mirrors.topics[&topic.id].source_id)
+            && partitions_of(self.image, topic.id).all(is_checked)
+    }
+
+    fn source_topic(&self, topic: &Topic, source: &TopicMetadata) -> SourceTopic {
+        SourceTopic {
             name: topic.name.clone(),
             id: source.id,
             leader_epochs: source.leaders.iter().map(|(_, epoch)| *epoch).collect(),
             replication_factor: source.replication_factor,
             configs: None,
-            now_ms,
-        };
-        let sealed_ms = now_ms.saturating_sub_unsigned(cuts.age_ms).max(0);
+            now_ms: self.mirroring.io().wall_clock_ms(),
+        }
+    }
+
+    /// Returns the change that replaces `topic` by an empty copy. The rounds add the partitions of a very large topic.
+    async fn resync(
+        &self,
+        connection: &mut SourceConnection,
+        topic: &Topic,
+        source: &TopicMetadata,
+    ) -> anyhow::Result<MirrorChange> {
+        let configs = configs::read(self.mirroring, connection, &[&topic.name]).await?.remove(0)?;
+        let mut source = SourceTopic { configs: Some(configs.overrides), ..self.source_topic(topic, source) };
+        source.leader_epochs.truncate(MAX_PARTITIONS_PER_REQUEST);
+        Ok(MirrorChange::Resync { topics: BTreeSet::from([topic.id]), sources: vec![source] })
+    }
+
+    /// Returns the change that attaches `topic`, if the source has all its records.
+    fn attachment(
+        &self,
+        topic: &Topic,
+        source: &TopicMetadata,
+        cuts: &Cuts,
+        logs: Option<&[&MirrorProgress]>,
+    ) -> anyhow::Result<MirrorChange> {
+        let logs = logs.context("a local partition has no leader")?;
+        for (partition, log) in logs.iter().enumerate() {
+            let cut = cuts.partitions.get(partition).map_or(log.start, |(cut, _)| *cut);
+            ensure!(
+                log.end <= cut || planted!(MirrorAttachesBeyondCut),
+                "partition {partition} has stranded records from offset {cut} to {}; save them, and use `resync`",
+                log.end
+            );
+        }
+        ensure!(
+            logs.len() <= cuts.partitions.len(),
+            "the source has not copied its empty last partitions; use `resync`"
+        );
+        let source = self.source_topic(topic, source);
+        let sealed_ms = source.now_ms.saturating_sub_unsigned(cuts.age_ms).max(0);
         Ok(MirrorChange::Attach(topic.id, source, (cuts.partitions[..logs.len()].to_vec(), sealed_ms)))
     }
+}
+
+/// Returns the offsets of `logs` beyond the source's `cuts`, including all of a partition that the source has not copied.
+fn count_stranded(cuts: &Cuts, logs: &[&MirrorProgress]) -> u64 {
+    let stranded = |(partition, log): (usize, &&MirrorProgress)| {
+        let cut = cuts.partitions.get(partition).map_or(0, |(cut, _)| *cut);
+        log.end.saturating_sub(cut.max(log.start)).max(0) as u64
+    };
+    logs.iter().enumerate().map(stranded).fold(0, u64::saturating_add)
 }

@@ -40,6 +40,9 @@ pub enum Action {
     Create {
         /// The mirror's settings.
         settings: MirrorSettings,
+        /// See [`MirrorStatus::excluded_topics`]. A broker of version 0.1.0 ignores it.
+        #[serde(default)]
+        excluded_topics: String,
         /// If true, only tests the source and the patterns.
         is_dry_run: bool,
     },
@@ -51,6 +54,9 @@ pub enum Action {
         after: MirrorSettings,
         /// If true, the stopped partitions repeat their checks.
         retries: bool,
+        /// The new [`MirrorStatus::excluded_topics`], or `None` to keep it. A broker of version 0.1.0 ignores it.
+        #[serde(default)]
+        excluded_topics: Option<String>,
     },
     /// Deletes the mirror. Its writable topics stay.
     Delete {
@@ -68,7 +74,7 @@ pub enum Action {
     CancelPromotion,
     /// Seals these topics at once, or with `None` the whole mirror (M20).
     Failover(Option<Vec<String>>),
-    /// Deletes local topics, so that they are copied again (M11). Returns one [`TopicOutcome`] for each.
+    /// Replaces local topics by empty copies (M11). Returns one [`TopicOutcome`] for each.
     Resync {
         /// The names of the topics. Each must be a copy or read-only, and the source must have it.
         topics: Vec<String>,
@@ -125,6 +131,9 @@ pub struct Created {
     pub conflicts: usize,
     /// Some of their names.
     pub conflicting_topics: Vec<String>,
+    /// Clauses that say which steps of a round would fail, with the remedy.
+    #[serde(default)]
+    pub problems: Vec<String>,
 }
 
 /// The result for one topic of a resync or an attach.
@@ -134,6 +143,9 @@ pub struct TopicOutcome {
     pub topic: String,
     /// The number of local offsets that a resync deletes, or that an attach keeps. `None` if a leader did not respond.
     pub offsets: Option<u64>,
+    /// The number of those offsets that the source has never had. `None` if they cannot be counted.
+    #[serde(default)]
+    pub stranded_offsets: Option<u64>,
     /// The reason why the topic is left unchanged, as a sentence.
     pub refusal: Option<String>,
 }
@@ -183,6 +195,10 @@ pub struct MirrorStatus {
     pub source_cluster_id: String,
     /// The operator's choices.
     pub settings: MirrorSettings,
+    /// The regular expression for the topics that the mirror does not add, although they match
+    /// [`MirrorSettings::topics`]. It is empty if there are none.
+    #[serde(default)]
+    pub excluded_topics: String,
     /// True if the whole mirror has been promoted or has failed over, so that it no longer needs its source.
     pub is_finished: bool,
     /// The number of local topics.
@@ -199,8 +215,20 @@ pub struct MirrorStatus {
     pub source_silent_ms: u64,
     /// The offsets that the source deleted before they were copied (M7).
     pub skipped_offsets: u64,
-    /// The offsets that the source has beyond the cuts, as far as is known (M20).
+    /// The offsets that the source has beyond the cuts, as far as is known (M20). See `uncounted`.
     pub stranded_offsets: u64,
+    /// The number of the source's partitions and topics whose stranded offsets are unknown (M27).
+    #[serde(default)]
+    pub uncounted: usize,
+    /// Some of them, as `topic-partition` or `topic`.
+    #[serde(default)]
+    pub some_uncounted: Vec<String>,
+    /// True if the source has lost or changed its history, so that no ACLs, configs or offsets are copied (M26).
+    #[serde(default)]
+    pub is_source_damaged: bool,
+    /// A clause that says why no round can complete until an operator acts, with the remedy (M14).
+    #[serde(default)]
+    pub obstacle: Option<String>,
     /// The last round that has begun, as (term, number). Later rounds compare as greater.
     pub round: (u32, u32),
     /// The last round whose records and group offsets the mirror has completely, or (0, 0).
@@ -213,6 +241,12 @@ pub struct MirrorStatus {
     pub groups_in_use: usize,
     /// Some of their ids.
     pub some_groups_in_use: Vec<String>,
+    /// The number of the source's share groups that match. Their state is not copied.
+    #[serde(default)]
+    pub share_groups: usize,
+    /// Some of their ids.
+    #[serde(default)]
+    pub some_share_groups: Vec<String>,
     /// The number of partitions for which the oldest incomplete round waits (M14).
     pub blocking: usize,
     /// Some of them, as `topic-partition`.
@@ -225,6 +259,12 @@ pub struct MirrorStatus {
     pub fences: usize,
     /// The topics of some of them. A prefix ends in `*`.
     pub some_fences: Vec<String>,
+    /// The number of ACLs that allow access to a copy here, which the source does not have and the mirror has not added.
+    #[serde(default)]
+    pub local_acls: usize,
+    /// Descriptions of some of them.
+    #[serde(default)]
+    pub some_local_acls: Vec<String>,
     /// Clauses that say what keeps the mirror from working, with the remedy. Stopped partitions are not among them.
     pub problems: Vec<String>,
     /// A clause that says what a promotion waits for.
@@ -266,6 +306,12 @@ pub struct PartitionStatus {
     pub end: Option<i64>,
     /// The source's last known high watermark.
     pub source_end: Option<i64>,
+    /// True if the source may have grown beyond `source_end`, because it has not confirmed that offset recently.
+    #[serde(default)]
+    pub is_source_end_stale: bool,
+    /// True if only the source has the partition. Its state is that of its topic.
+    #[serde(default)]
+    pub is_missing: bool,
     /// The time since the partition last had all records of the source, in milliseconds. `None` once it is sealed.
     pub lag_ms: Option<u64>,
     /// The transactions that a failover would abort, or that sealing has aborted.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use engine_client::error::check;
-use engine_metadata::metadata::mirrors::{Mirror, PartitionUpdate, Position, Stop, StopReason};
+use engine_metadata::metadata::mirrors::{Mirror, MirrorSettings, PartitionUpdate, Position, Stop, StopReason};
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Class, Instant, YieldBudget};
 use engine_runtime::memory::Loan;
@@ -20,7 +20,9 @@ use engine_storage::shard::mirroring::{CopyReport, Leadership};
 use futures_lite::future::or;
 use wire::protocol::{ErrorCode, Uuid};
 
+use super::fetch_size::FetchSize;
 use super::link::{Lane, Link};
+use super::log_start::StartHold;
 use super::partition::PartitionCopy;
 use super::source::{Address, Source, SourceConnection, SourceMetadata, describe};
 use super::{Mirroring, SharedMirror};
@@ -51,6 +53,7 @@ pub(super) struct CopiedPartition {
     pub source_id: Uuid,
     pub copy: PartitionCopy,
     pub report: Rc<CopyReport>,
+    pub start_hold: StartHold,
     /// Set when the shard must no longer copy the partition in this epoch.
     pub is_cancelled: CancellationFlag,
     /// The log end offset on which the request in flight is based.
@@ -111,6 +114,9 @@ pub(super) struct Copier {
     pub shared: Arc<SharedMirror>,
     /// The mirror's `--rate`, in bytes per second.
     pub rate: Cell<Option<u64>>,
+    /// True if the mirror has `--groups`.
+    pub copies_offsets: Cell<bool>,
+    pub fetch_size: FetchSize,
     /// Rises whenever partitions are cancelled.
     pub cancellations: Cell<u64>,
     /// The leader epoch and the cancellation flag of each partition.
@@ -130,6 +136,8 @@ impl Copier {
             source: Source::new(mirroring, name, Some(&mirror.source_cluster_id)),
             shared: mirroring.node.of(name),
             rate: Cell::default(),
+            copies_offsets: Cell::default(),
+            fetch_size: FetchSize::default(),
             cancellations: Cell::default(),
             assigned: RefCell::default(),
             unrouted: RefCell::default(),
@@ -142,9 +150,13 @@ impl Copier {
         copier
     }
 
+    pub(super) fn configure(&self, settings: &MirrorSettings) {
+        self.rate.set(settings.rate);
+        self.copies_offsets.set(settings.groups.is_some());
+    }
+
     /// Cancels the partitions that `assignments` does not have in the same epoch, and begins to copy the new ones.
-    pub(super) fn assign(&self, assignments: &BTreeMap<PartitionId, Assignment<'_>>, rate: Option<u64>) {
-        self.rate.set(rate);
+    pub(super) fn assign(&self, assignments: &BTreeMap<PartitionId, Assignment<'_>>) {
         let shard = self.mirroring.core.shard();
         let mut assigned = self.assigned.borrow_mut();
         assigned.retain(|id, (epoch, is_cancelled)| {
@@ -166,6 +178,7 @@ impl Copier {
                 source_id: it.source_id,
                 copy: PartitionCopy::default(),
                 report: shard.mirror_reports.open(*id),
+                start_hold: StartHold::default(),
                 is_cancelled: entry.insert((it.at.epoch, Rc::default())).1.clone(),
                 asked_end: 0,
                 failures: 0,
@@ -183,7 +196,8 @@ impl Copier {
     /// Ends the copier and its links.
     pub(super) fn close(&self) {
         self.is_closed.set(true);
-        self.assign(&BTreeMap::new(), None);
+        self.rate.set(None);
+        self.assign(&BTreeMap::new());
     }
 
     /// Takes a partition back after a failure, or because it must stop.

@@ -2,27 +2,33 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use engine_client::error::check;
 use engine_client::metadata::EARLIEST;
+use engine_runtime::io::Io;
 use engine_storage::log::PartitionId;
 use engine_storage::shard::message::{Read, ReadFrom, Reply, Request};
+use futures_lite::future::or;
 use sha2::{Digest, Sha256};
 use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use wire::protocol::{ApiKey, ErrorCode, Uuid};
 use wire::record::control::parse_marker;
 use wire::record::{CompressionError, Scratch, batches, crc};
 
-use super::Mirroring;
 use super::api::{DigestRequest, Digests};
-use super::source::{Query, Source, SourceConnection};
+use super::fetch_size::MIN_FETCH_BYTES;
+use super::source::{Frame, Query, Source, SourceConnection};
+use super::{Mirroring, SharedMirror};
 
 /// The number of digests, and the time, after which a request ends.
 const MAX_DIGESTS: usize = 10_000;
 const MAX_DURATION: Duration = Duration::from_secs(3);
+/// The same time for a request that has no result yet, because it waits for a quota, for `--rate` or for memory.
+const MAX_STALLED_DURATION: Duration = Duration::from_secs(20);
 /// The size of one read, in bytes.
 const READ_BYTES: usize = 1 << 20;
 /// The pause after a read that has returned nothing, such as one from a remote tier.
@@ -41,9 +47,14 @@ struct Part {
     records: Vec<Bytes>,
 }
 
+/// The error for a batch that exceeds the memory for its decompression.
+#[derive(Debug, thiserror::Error)]
+#[error("the batch at offset {0} exceeds {1} bytes when decompressed; raise the broker's --memory to compare it")]
+struct TooLarge(i64, usize);
+
 pub(super) async fn read(
     mirroring: &Rc<Mirroring>,
-    source: &Source,
+    (source, rate): (&Source, &RateLimit),
     (id, source_id): (PartitionId, Uuid),
     request: &DigestRequest,
 ) -> Result<Digests> {
@@ -64,33 +75,74 @@ pub(super) async fn read(
         }
     };
     let mut digests = Digests { start, next_offset: request.offset.max(start), ..Digests::default() };
-    let until = io.now() + MAX_DURATION;
+    let first_offset = digests.next_offset;
+    let began = io.now();
+    let budget = mirroring.core.memory_budget();
+    let largest_plain_bytes = MAX_PLAIN_BYTES.min(budget.allowance().max_bytes() / 4);
+    // Most batches need no permit, of which only a few can exist at once.
+    let mut max_plain_bytes = largest_plain_bytes.min(budget.oversized_bytes() / 2);
     loop {
         let offset = digests.next_offset;
-        let (part, _frame, _charge) = match &mut remote {
+        let mut pause = RETRY_DELAY;
+        let (part, frame, charge) = match &mut remote {
             Some(connection) => {
-                let (part, frame) = read_source(connection, request, offset).await?;
+                let (part, throttle, frame) = read_source(connection, request, offset, rate.read_bytes()).await?;
+                pause = throttle.clamp(RETRY_DELAY, MAX_STALLED_DURATION);
                 (part, Some(frame), None)
             }
             None => {
                 let charge = mirroring.memory.for_response(READ_BYTES).await?;
-                (read_local(mirroring, id, request.of_records, offset).await?, None, Some(charge))
+                (Some(read_local(mirroring, id, request.of_records, offset).await?), None, Some(charge))
             }
         };
-        digests.start = part.start;
-        digests.end = part.end;
-        let max_plain_bytes = MAX_PLAIN_BYTES.min(mirroring.core.memory_budget().allowance().max_bytes() / 4);
         // The decompressor's window is at most as large as its output.
-        let _work = request.of_records.then(|| mirroring.memory.for_work(2 * max_plain_bytes)).transpose()?;
-        let of_records = request.of_records;
-        let add = move || add_part(&mut digests, &part, of_records, max_plain_bytes).map(|()| digests);
-        digests = io.spawn_blocking(add).await??;
-        let is_full = digests.batches.len() + digests.records.len() >= MAX_DIGESTS;
-        if is_full || digests.next_offset >= digests.end || io.now() >= until {
-            return Ok(digests);
+        let work = request.of_records.then(|| mirroring.memory.for_work(2 * max_plain_bytes)).transpose();
+        let has_part = part.is_some();
+        let mut stall = work.as_ref().err().map(|error| anyhow!("{error}"));
+        if let Some(part) = part.filter(|_| stall.is_none()) {
+            digests.start = part.start;
+            digests.end = part.end;
+            let of_records = request.of_records;
+            let add = move || (add_part(&mut digests, &part, of_records, max_plain_bytes), digests);
+            let added;
+            (added, digests) = io.spawn_blocking(add).await?;
+            match added {
+                Err(error) if error.is::<TooLarge>() && max_plain_bytes < largest_plain_bytes => {
+                    max_plain_bytes = largest_plain_bytes;
+                }
+                added => added?,
+            }
+        } else if !has_part {
+            stall = Some(anyhow!("the source throttles the mirror; raise the quota of the mirror's user"));
         }
-        if digests.next_offset == offset {
-            io.sleep(RETRY_DELAY).await;
+        let fetched_bytes = frame.map_or(0, |frame| frame.bytes.len());
+        drop((work, charge));
+        or(rate.acquire(io, fetched_bytes), io.sleep(MAX_STALLED_DURATION)).await;
+        let elapsed = io.now().since(began);
+        let is_full = digests.batches.len() + digests.records.len() >= MAX_DIGESTS;
+        match stall.filter(|_| digests.next_offset == first_offset) {
+            Some(error) if elapsed >= MAX_STALLED_DURATION => return Err(error),
+            None if is_full || digests.next_offset >= digests.end || elapsed >= MAX_DURATION => return Ok(digests),
+            _ if digests.next_offset == offset || pause > RETRY_DELAY => io.sleep(pause).await,
+            _ => {}
+        }
+    }
+}
+
+/// The `--rate` of a mirror, which its reads for `verify` share with its copying.
+pub(super) struct RateLimit {
+    pub shared: Arc<SharedMirror>,
+    pub bytes_per_second: Option<u64>,
+}
+
+impl RateLimit {
+    fn read_bytes(&self) -> usize {
+        self.bytes_per_second.map_or(READ_BYTES, |rate| (rate as usize / 10).clamp(MIN_FETCH_BYTES, READ_BYTES))
+    }
+
+    async fn acquire(&self, io: &Io, bytes: usize) {
+        if let Some(rate) = self.bytes_per_second.filter(|_| bytes > 0) {
+            self.shared.rate_limiter.acquire(io, bytes as u64, || rate as f64).await;
         }
     }
 }
@@ -103,39 +155,43 @@ async fn connect_to_leader(source: &Source, request: &DigestRequest, source_id: 
     source.connect(leader.context("the partition has no leader on the source")?).await
 }
 
+/// Also returns the source's throttle time. A throttled response can have no part.
 async fn read_source(
     connection: &mut SourceConnection,
     request: &DigestRequest,
     offset: i64,
-) -> Result<(Part, super::source::Frame)> {
+    max_bytes: usize,
+) -> Result<(Option<Part>, Duration, Frame)> {
     let partition = FetchPartition {
         partition: request.partition,
         fetch_offset: offset,
-        partition_max_bytes: READ_BYTES as i32,
+        partition_max_bytes: max_bytes as i32,
         ..Default::default()
     };
     let topic = FetchTopic { topic: request.topic.as_str().into(), partitions: vec![partition], ..Default::default() };
     let fetch = FetchRequest {
-        max_bytes: READ_BYTES as i32,
+        max_bytes: max_bytes as i32,
         isolation_level: request.of_records.into(),
         topics: vec![topic],
         ..Default::default()
     };
     let frame = connection.exchange(&fetch, connection.version(ApiKey::Fetch)?.min(12)).await?;
-    let part = connection.read::<FetchRequest<'_>, _>(&frame, |response| {
+    let (part, throttle) = connection.read::<FetchRequest<'_>, _>(&frame, |response| {
         check(response.error_code)?;
         let it = response.responses.first().and_then(|topic| topic.partitions.first());
-        let it = it.context("the source throttles the mirror")?;
+        let throttle = Duration::from_millis(response.throttle_time_ms.max(0) as u64);
+        let Some(it) = it else { return Ok((None, throttle)) };
         check(it.error_code).context("the source does not serve the partition")?;
         let aborted = it.aborted_transactions.iter().flatten().map(|it| (it.producer_id, it.first_offset));
-        Ok(Part {
+        let part = Part {
             start: it.log_start_offset,
             end: if request.of_records { it.last_stable_offset } else { it.high_watermark },
             aborted: aborted.collect(),
             records: it.records.iter().flat_map(|it| it.slices()).map(|bytes| frame.bytes.slice_ref(bytes)).collect(),
-        })
+        };
+        Ok((Some(part), throttle))
     })?;
-    Ok((part, frame))
+    Ok((part, throttle, frame))
 }
 
 async fn read_local(mirroring: &Mirroring, id: PartitionId, read_committed: bool, offset: i64) -> Result<Part> {
@@ -181,11 +237,9 @@ fn add_part(digests: &mut Digests, part: &Part, of_records: bool, max_plain_byte
         } else if !(attributes.is_transactional() && aborting.contains(&batch.producer_id())) {
             let unreadable = || format!("cannot decode the batch at offset {}", batch.base_offset());
             let records = match batch.records(&mut scratch, &mut plain, max_plain_bytes) {
-                Err(CompressionError::TooLarge(_)) if max_plain_bytes < MAX_PLAIN_BYTES => bail!(
-                    "the batch at offset {} exceeds {max_plain_bytes} bytes when decompressed; raise the broker's \
-                     --memory to compare it",
-                    batch.base_offset()
-                ),
+                Err(CompressionError::TooLarge(_)) if max_plain_bytes < MAX_PLAIN_BYTES => {
+                    bail!(TooLarge(batch.base_offset(), max_plain_bytes));
+                }
                 records => records.with_context(unreadable)?,
             };
             for record in records {

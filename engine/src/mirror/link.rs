@@ -26,6 +26,7 @@ use wire::record::control::reset_marker;
 use wire::record::{BatchView, batches};
 
 use super::copier::{CopiedPartition, Copier, Inbox};
+use super::fetch_size::MIN_FETCH_BYTES;
 use super::partition::{Failure, Fetched, Local, Next, Plan};
 use super::source::{Address, Query, SourceConnection, describe};
 
@@ -43,8 +44,8 @@ const MAX_THROTTLE: Duration = Duration::from_secs(30);
 const BACKLOG_DELAY: Duration = Duration::from_secs(3);
 /// The interval at which the positions of compacted partitions are refreshed.
 const REFRESH_INTERVAL: Duration = Duration::from_mins(1);
-/// The least bytes that a Fetch asks for under `--rate`. Otherwise it asks for a tenth of a second's worth.
-const MIN_FETCH_BYTES: usize = 16 << 10;
+/// The interval at which a partition looks whether its log start offset may advance.
+const HELD_START_INTERVAL: Duration = Duration::from_secs(2);
 /// The first version of Fetch with the log start offset.
 const MIN_FETCH_VERSION: i16 = 5;
 
@@ -138,7 +139,7 @@ impl Link {
     async fn serve(&mut self) -> Result<()> {
         let mut connection = self.copier.source.connect(&self.address).await?;
         let version = connection.version(ApiKey::Fetch)?;
-        ensure!(version >= MIN_FETCH_VERSION, "the source is older than Kafka 1.0");
+        ensure!(version >= MIN_FETCH_VERSION, "the source is older than Kafka 1.1");
         loop {
             let generation = self.inbox.added.generation();
             self.collect();
@@ -219,8 +220,10 @@ impl Link {
                 return self.set_timer(key, delay);
             }
             Interruption::Refused(refusal) => {
-                let delay = partition.fail(Some(&refusal.to_string().into())).min(MAX_WAIT);
-                return self.set_timer(key, delay);
+                let delay = partition.fail(Some(&refusal.to_string().into()));
+                // Each attempt fetches the records again, and a shortage of space lasts.
+                let is_lasting = matches!(refusal, Refusal::MaxDisk | Refusal::Storage);
+                return self.set_timer(key, if is_lasting { delay } else { delay.min(MAX_WAIT) });
             }
             Interruption::Source(code) => {
                 check(code).context("the source does not serve the partition").err().map(|it| describe(&it).into())
@@ -321,7 +324,13 @@ impl Link {
         let at = partition.at;
         let log = self.shard.mirrored_log(at)?;
         partition.asked_end = log.end;
-        let wanted_start = partition.copy.wanted_start().min(log.end);
+        let source_start = partition.copy.wanted_start().min(log.end);
+        let required_start = partition.copy.required_start(mirroring.image().mirrors.position(at.id));
+        let released = match self.copier.copies_offsets.get() && !log.is_short_of_space {
+            true => partition.report.released_start.get().max(required_start).max(log.start),
+            false => source_start,
+        };
+        let wanted_start = partition.start_hold.allowed_start(self.io.coarse_now(), source_start, released);
         if wanted_start.min(log.committed_end) > log.start {
             self.shard.delete_mirrored(at, wanted_start.min(log.committed_end), false).await?;
         }
@@ -342,24 +351,27 @@ impl Link {
         };
         let wanted = Wanted { topic_id: partition.source_id, offset, current_epoch: partition.copy.source_epoch() };
         self.session.set(key, Some(wanted));
-        if wanted_start > log.start && !planted!(MirrorStartNotRetried) {
-            self.set_timer(key, MAX_WAIT);
+        if source_start > log.start && !planted!(MirrorStartNotRetried) {
+            self.set_timer(key, if wanted_start > log.start { MAX_WAIT } else { HELD_START_INTERVAL });
         }
         Ok(None)
     }
 
     async fn fetch(&mut self, connection: &mut SourceConnection, version: i16, wait: Duration) -> Result<()> {
         let copier = self.copier.clone();
-        let max_bytes = copier.mirroring.memory.fetch_bytes();
-        let max_bytes = copier.rate.get().map_or(max_bytes, |it| (it as usize / 10).clamp(MIN_FETCH_BYTES, max_bytes));
+        let by_rate = copier.rate.get().map_or(usize::MAX, |rate| (rate as usize / 10).max(MIN_FETCH_BYTES));
+        let max_bytes = copier.mirroring.memory.fetch_bytes().min(by_rate).min(copier.fetch_size.bytes());
         let sent_at = self.io.now();
-        let response = self.session.fetch(connection, version, max_bytes, wait).await?;
+        let response = self.session.fetch(connection, version, max_bytes, wait).await;
+        let response = response.inspect_err(|_| copier.fetch_size.on_failure())?;
+        copier.fetch_size.on_response(response.frame.bytes.len(), response.frame.transfer_time);
+        let is_corelog = connection.is_corelog();
         let earlier = std::mem::take(&mut self.uncommitted);
         let mut is_busy = false;
         for fetched in &response.partitions {
             self.yield_budget.spend(1 + fetched.records.len() / BYTES_PER_COST).await;
             // Each further partition would wait just as long. The source sends its records again.
-            let copied = if is_busy { Err(Refusal::Busy.into()) } else { self.copy(fetched).await };
+            let copied = if is_busy { Err(Refusal::Busy.into()) } else { self.copy(fetched, is_corelog).await };
             is_busy = matches!(copied, Err(Interruption::Refused(Refusal::Busy)));
             copied.unwrap_or_else(|interruption| self.interrupt(&fetched.key, interruption));
         }
@@ -383,8 +395,8 @@ impl Link {
         Ok(())
     }
 
-    /// Applies one partition of a response.
-    async fn copy(&mut self, response: &FetchedPartition) -> Result<(), Interruption> {
+    /// Applies one partition of a response. `is_corelog` describes the source.
+    async fn copy(&mut self, response: &FetchedPartition, is_corelog: bool) -> Result<(), Interruption> {
         let mirroring = self.copier.mirroring.clone();
         let key = &response.key;
         let Some(partition) = self.partitions.get_mut(key).filter(|it| !it.is_cancelled.get()) else { return Ok(()) };
@@ -421,7 +433,11 @@ impl Link {
         self.copier.shared.copied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         let after = self.shard.mirrored_log(at)?;
         self.uncommitted.extend((after.end > log.end).then_some((at, after.end)));
-        let is_caught_up = partition.copy.is_caught_up(&after, &fetched)?;
+        let local_after = local(&self.io, partition, after, position);
+        if let Some(decided) = partition.copy.find_missing_markers(&local_after, &fetched, is_corelog)? {
+            self.shard.decide_mirrored(at, decided, after.end).await?;
+        }
+        let is_caught_up = partition.copy.is_caught_up(&after, &fetched);
         partition.failures = 0;
         partition.report.problem.take();
         partition.report.checked_epoch.set(partition.copy.is_checked().then(|| partition.copy.source_epoch()));

@@ -1,5 +1,5 @@
 //! Mirrors, which copy topics from a Kafka-compatible cluster, the *source*, with their offsets.
-//! `engine/docs/mirroring.md` has the rules M1 to M24.
+//! `engine/docs/mirroring.md` has the rules M1 to M28.
 //!
 //! | Module | Runs on | Responsibility |
 //! |---|---|---|
@@ -14,11 +14,15 @@
 
 pub mod admin;
 pub mod api;
+mod configs;
 mod copier;
 mod digests;
+mod fetch_size;
 mod link;
+mod log_start;
 mod memory;
 pub mod partition;
+mod patterns;
 mod progress;
 mod rounds;
 mod sealer;
@@ -36,7 +40,8 @@ use std::time::Duration;
 use api::{MirrorStatus, TopicStatus};
 use copier::{Assignment, Copier};
 use engine_client::security::Security;
-use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::image::Topic;
+use engine_metadata::metadata::{MetadataImage, is_internal};
 use engine_runtime::io::{Class, Io, SharedRateLimiter, YieldBudget};
 use engine_storage::log::PartitionId;
 use engine_storage::shard::mirroring::Leadership;
@@ -45,8 +50,10 @@ use sealer::Sealer;
 use updates::Updates;
 use wire::protocol::Uuid;
 
-use crate::node::Core;
+use crate::node::{Core, schema_log};
 
+/// The client id of a mirror's connections. A Corelog source gives this client its reset markers (M17).
+pub const CLIENT_ID: &str = "corelog-mirror";
 /// The shortest time between two scans of the mirrored partitions.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -197,6 +204,12 @@ fn affects_mirrors(before: &MetadataImage, after: &MetadataImage) -> bool {
     !is_same || runner(before) != runner(after)
 }
 
+/// Returns true if producers write to a topic of this cluster, which is therefore not only a standby (M25).
+fn has_own_topics(image: &MetadataImage) -> bool {
+    let is_own = |topic: &Topic| !is_internal(&topic.name) && topic.name != schema_log::TOPIC;
+    image.topics.values().any(|topic| !image.mirrors.is_copying(topic.id) && is_own(topic))
+}
+
 /// Owns the tasks of one shard.
 struct Supervisor {
     mirroring: Rc<Mirroring>,
@@ -240,12 +253,15 @@ impl Supervisor {
                 }
             }
         }
+        yield_budget.spend(image.mirrors.topics.size()).await;
+        mirroring.core.shard().mirror_reports.has_own_topics.set(has_own_topics(image));
         sealer.assign(sealed);
         let mut copiers = BTreeMap::new();
         for (name, mirror) in image.mirrors.all.iter().filter(|(_, mirror)| !mirror.settings.is_paused) {
             let Some(assignments) = copied.remove(name.as_str()) else { continue };
             let copier = self.copiers.remove(&mirror.id).unwrap_or_else(|| Copier::start(&mirroring, name, mirror));
-            copier.assign(&assignments, mirror.settings.rate);
+            copier.configure(&mirror.settings);
+            copier.assign(&assignments);
             copiers.insert(mirror.id, copier);
         }
         std::mem::replace(&mut self.copiers, copiers).values().for_each(|copier| copier.close());

@@ -124,6 +124,8 @@ pub struct PartitionCopy {
     last: Option<BatchSummary>,
     /// The source's log start offset in the last response after the checks.
     source_start: i64,
+    /// The log end at the last time when the source had no batch to compare it with.
+    unverified_end: i64,
     /// The last time at which the log had no records.
     empty: Completeness,
     /// True if the log ended with skipped offsets when the current check began.
@@ -137,6 +139,7 @@ impl Default for PartitionCopy {
             source_epoch: -1,
             last: None,
             source_start: 0,
+            unverified_end: 0,
             empty: Completeness::default(),
             ends_with_skip: false,
         }
@@ -163,6 +166,11 @@ impl PartitionCopy {
     /// Returns the offset to which the local log start must advance, as far as the log is committed (M6).
     pub fn wanted_start(&self) -> i64 {
         self.source_start
+    }
+
+    /// Returns the offset below which no record may be kept for a group, because it precedes a skip (M7).
+    pub fn required_start(&self, position: &Position) -> i64 {
+        self.unverified_end.max(position.skipped_end)
     }
 
     /// Returns the next request.
@@ -208,9 +216,7 @@ impl PartitionCopy {
     /// # Errors
     /// If the source does not have the last local batch in that epoch.
     pub fn on_epoch_end(&mut self, log: &MirroredLog, asked: i32, (epoch, end): (i32, i64)) -> Result<(), Failure> {
-        // A skip can have an epoch in which the source wrote nothing. The source's other replicas do not know that epoch.
-        let has_epoch = epoch == asked || epoch < asked && self.ends_with_skip;
-        if end >= 0 && (!has_epoch || end < log.end) {
+        if !continues(asked, log.end, self.ends_with_skip, (epoch, end)) {
             let detail = format!(
                 "the copy has offsets up to {} from the source's leader epoch {asked}, but on the source epoch \
                  {epoch} ends at offset {end}, as after an unclean election",
@@ -272,6 +278,9 @@ impl PartitionCopy {
             Stage::Resume(_) | Stage::Copying => {}
             stage => unreachable!("a partition does not fetch in the stage {stage:?}"),
         }
+        if matches!(self.stage, Stage::Resume(_)) {
+            self.unverified_end = log.end;
+        }
         let is_resuming = matches!(self.stage, Stage::Resume(offset) if offset > log.end);
         self.stage = if is_resuming { self.stage } else { Stage::Copying };
         self.source_start = if planted!(MirrorStartsAtResumeOffset) { log.end } else { fetched.start };
@@ -283,7 +292,7 @@ impl PartitionCopy {
             None if planted!(MirrorFillsEmptyResponse) && fetched.end > log.end => (local.position.epoch, fetched.end),
             None => return Ok(nothing),
         };
-        let is_deleted = fetched.start >= log.end;
+        let is_deleted = fetched.start > log.end || fetched.start == log.end && self.unverified_end == log.end;
         let skips = fetched.start > log.end && fill_to > log.end;
         if is_deleted || log.start >= log.end {
             self.empty = Completeness { ms: local.now_ms, empty_epoch: Some(self.source_epoch) };
@@ -302,9 +311,7 @@ impl PartitionCopy {
 
     /// Returns the length of the leading batches that are valid and have the source epoch `epoch`.
     fn usable_bytes(&self, local: &Local<'_>, records: &[u8], epoch: i32) -> Result<usize, Failure> {
-        let behind_ms = local.now_ms.saturating_sub(self.completeness(local).ms);
-        let may_have_missed = local.log.delete_retention_ms.is_some_and(|retention_ms| behind_ms > retention_ms / 2)
-            && !planted!(MirrorIgnoresCompaction);
+        let may_have_missed = self.may_have_missed_removals(local) && !planted!(MirrorIgnoresCompaction);
         let mut end = local.log.end;
         let mut bytes = 0;
         for batch in batches(records).map_while(Result::ok).take_while(|it| it.partition_leader_epoch() == epoch) {
@@ -320,6 +327,12 @@ impl PartitionCopy {
             end = batch.last_offset() + 1;
         }
         Ok(bytes)
+    }
+
+    /// Returns true if the source of a compacted log may have removed a tombstone or a marker that the copy needs (M12).
+    fn may_have_missed_removals(&self, local: &Local<'_>) -> bool {
+        let behind_ms = local.now_ms.saturating_sub(self.completeness(local).ms);
+        local.log.delete_retention_ms.is_some_and(|retention_ms| behind_ms > retention_ms / 2)
     }
 
     /// Returns the last time at which the log was empty or complete, or 0. A time in the future proves nothing: the
@@ -347,6 +360,7 @@ impl PartitionCopy {
         // The offsets below the first record of a new copy have never been part of the mirror.
         let skipped =
             skip_end.filter(|_| log.end > 0).map_or(0, |end| (end - log.end.max(position.skipped_end)) as u64);
+        let own_start = if position.attachment.is_some() { log.start } else { 0 };
         let Completeness { ms: complete_ms, empty_epoch } = self.completeness(local);
         Some(Position {
             version: position.version.wrapping_add(1),
@@ -357,7 +371,7 @@ impl PartitionCopy {
             complete_ms,
             empty_epoch,
             skipped_offsets: position.skipped_offsets.saturating_add(skipped),
-            skipped_end: skip_end.unwrap_or(position.skipped_end),
+            skipped_end: skip_end.unwrap_or(position.skipped_end).max(own_start),
             attachment: None,
             stop: None,
         })
@@ -385,21 +399,48 @@ impl PartitionCopy {
     }
 
     /// Returns true if `log`, which has the batches of `fetched`, has all records of the source.
+    pub fn is_caught_up(&self, log: &MirroredLog, fetched: &Fetched<'_>) -> bool {
+        self.is_checked() && log.end >= fetched.end
+    }
+
+    /// Returns the offset below which the open transactions have committed, if a log that is caught up has one that the
+    /// source has ended (M12). `is_corelog` describes the source.
+    ///
+    /// A replica of Corelog can have the records of a committed transaction without its marker (compaction K9). Any
+    /// other marker goes at least `delete.retention.ms` after its records.
     ///
     /// # Errors
-    /// If it then has an open transaction that the source has ended (M12).
-    pub fn is_caught_up(&self, log: &MirroredLog, fetched: &Fetched<'_>) -> Result<bool, Failure> {
-        let is_caught_up = self.is_checked() && log.end >= fetched.end;
+    /// If the missing marker may have been an abort marker.
+    pub fn find_missing_markers(
+        &self,
+        local: &Local<'_>,
+        fetched: &Fetched<'_>,
+        is_corelog: bool,
+    ) -> Result<Option<i64>, Failure> {
         // Kafka reads the two offsets one after the other. A marker between them is not in the response.
         let stable_end = if fetched.stable_end <= fetched.end { fetched.stable_end } else { -1 };
-        match log.first_open_offset.filter(|first| (*first).max(fetched.start) < stable_end) {
-            Some(first) if is_caught_up && !planted!(MirrorIgnoresCompaction) => stop(
+        let is_checked = self.is_caught_up(&local.log, fetched) && !planted!(MirrorIgnoresCompaction);
+        match local.log.first_open_offset.filter(|first| is_checked && (*first).max(fetched.start) < stable_end) {
+            None => Ok(None),
+            Some(_)
+                if is_corelog && local.log.delete_retention_ms.is_some() && !self.may_have_missed_removals(local) =>
+            {
+                Ok(Some(stable_end))
+            }
+            Some(first) => stop(
                 StopReason::MissedCompaction,
                 format!("the source has ended the transaction at offset {first}, but no longer has its marker"),
             ),
-            _ => Ok(is_caught_up),
         }
     }
+}
+
+/// Returns false if the source's answer about the epoch `asked` shows that it does not have a log that ends at `log_end`
+/// in that epoch. The answer is the largest epoch up to that one, and its end offset.
+pub(super) fn continues(asked: i32, log_end: i64, ends_with_skip: bool, (epoch, end): (i32, i64)) -> bool {
+    // A skip can have an epoch in which the source wrote nothing. The source's other replicas do not know that epoch.
+    let has_epoch = epoch == asked || epoch < asked && ends_with_skip;
+    end < 0 || has_epoch && end >= log_end
 }
 
 /// Checks that an attached log has only batches that the source has copied from it (M21).

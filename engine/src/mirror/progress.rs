@@ -31,6 +31,16 @@ pub(super) async fn ask(
     image: &MetadataImage,
     ids: impl Iterator<Item = PartitionId>,
 ) -> BTreeMap<PartitionId, MirrorProgress> {
+    ask_and_release(mirroring, image, ids, &BTreeMap::new()).await
+}
+
+/// Like [`ask`], and also lets the log start offsets advance up to `starts` (M6).
+pub(super) async fn ask_and_release(
+    mirroring: &Mirroring,
+    image: &MetadataImage,
+    ids: impl Iterator<Item = PartitionId>,
+    starts: &BTreeMap<PartitionId, i64>,
+) -> BTreeMap<PartitionId, MirrorProgress> {
     let io = mirroring.io();
     let yield_budget = YieldBudget::new(io);
     let mut by_shard: BTreeMap<(i32, usize), Vec<PartitionId>> = BTreeMap::new();
@@ -46,7 +56,9 @@ pub(super) async fn ask(
         let until = io.now() + TIMEOUT;
         let send = |(shard, ids): (&(i32, usize), &mut Vec<PartitionId>)| {
             let asked = ids.split_off(ids.len().saturating_sub(MAX_PARTITIONS_PER_REQUEST));
-            let reply = mirroring.core.send_to_leader(asked[0], Request::MirrorProgress(asked.clone()));
+            let released = asked.iter().filter(|_| !starts.is_empty()).map(|id| starts.get(id).copied().unwrap_or(0));
+            let request = Request::MirrorProgress(asked.clone(), released.collect());
+            let reply = mirroring.core.send_to_leader(asked[0], request);
             (*shard, asked, reply)
         };
         for (shard, asked, reply) in Vec::from_iter(by_shard.iter_mut().map(send)) {

@@ -1,15 +1,21 @@
 //! The rounds of one mirror, on the broker that runs them (M13, M14).
 //!
-//! Two tasks share a [`Runner`]. The *round* reads the source: first its group offsets, then its topics, and then its
-//! high watermarks. It leaves the offsets pending. The *monitor* never waits for the source. It asks the local leaders
-//! for their progress, stores the pending offsets once all have reached those high watermarks, and publishes the status.
+//! Two tasks share a [`Runner`]. The *round* reads the source: first its group offsets, then its topics and their high
+//! watermarks. It copies ACLs and configs unless those show a damaged source, and leaves the offsets pending. The
+//! *monitor* never waits for the source. It asks the local leaders for their progress, stores the pending offsets once
+//! all have reached those high watermarks, and publishes the status.
+//!
+//! Invariant: a step that fails stops only the steps that depend on it (M28).
 
 mod acls;
+mod barrier;
 mod brokers;
 mod offsets;
 mod promotion;
 mod status;
+mod survey;
 mod topics;
+pub(super) mod trial;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,19 +25,22 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow};
+use barrier::Round;
 use brokers::{Lookup, SourceBrokers};
-use engine_client::metadata::{EARLIEST, LATEST};
+use engine_client::metadata::LATEST;
 use engine_control::controller::mirrors::{MirrorChange, Term};
-use engine_coordinator::coordinator::pattern::Pattern;
 use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::mirrors::{Mirror, Phase};
+use engine_metadata::metadata::mirrors::{Mirror, MirroredTopic, Phase};
 use engine_runtime::io::{Class, Instant};
 use engine_storage::log::PartitionId;
-use offsets::{CompletedRound, PendingRound};
-use promotion::Promotion;
+use offsets::{CompletedRound, PendingRound, SourceOffsets};
+use promotion::{Prerequisites, Promotion};
+use survey::{Survey, Surveyor, Trust};
 use wire::protocol::{ApiError, Uuid};
 
-use super::admin::{compile, submit_one};
+use super::admin::submit_one;
+use super::api::MAX_LISTED;
+use super::patterns::Patterns;
 use super::progress::{self, partitions_of};
 use super::source::{Source, SourceMetadata, describe};
 use super::{Mirroring, SharedMirror, lock};
@@ -47,27 +56,55 @@ fn refused(error: ApiError) -> anyhow::Error {
     anyhow!("{}", error.message.as_deref().unwrap_or(error.error.name()).trim_end_matches('.'))
 }
 
+/// The number of some things, and the names of the first [`MAX_LISTED`].
+#[derive(Clone, Default)]
+struct Listed {
+    count: usize,
+    names: Vec<String>,
+}
+
+impl Listed {
+    fn add(&mut self, name: impl FnOnce() -> String) {
+        self.count += 1;
+        self.names.extend((self.names.len() < MAX_LISTED).then(name));
+    }
+}
+
 /// The state that the round leaves for the monitor.
 #[derive(Default)]
 struct Findings {
     /// The last round that has begun, as (term, number).
     round: (u32, u32),
+    /// When the last round that has ended began.
+    ended_round_began: Instant,
     /// When the source last listed its topics.
     responded_at: Option<Instant>,
     /// The problems of the last round that has ended.
     problems: Vec<String>,
+    /// A clause that says why no round can complete until an operator acts.
+    obstacle: Option<String>,
+    is_source_damaged: bool,
     /// The source's topics that match but are not copied, each with the reason.
     ignored_topics: BTreeMap<String, Rc<str>>,
     /// The source's last known high watermarks, each with the time of its request.
     source_ends: BTreeMap<PartitionId, (i64, Instant)>,
-    /// The last known log start offsets of the partitions that copy, where they are above 0.
-    local_starts: BTreeMap<PartitionId, i64>,
-    /// The number of the source's ACLs that are left out as fences, and the topics of some of them.
-    fences: (usize, Vec<String>),
+    /// The source's last known number of partitions, by the id of the local topic. It is 0 after a proven deletion.
+    source_partitions: BTreeMap<Uuid, usize>,
+    /// The local topics whose history the source does not continue.
+    diverged: BTreeSet<Uuid>,
+    /// The topics of the source's ACLs that are left out as fences.
+    fences: Listed,
+    /// The ACLs that allow access to a copy, and that neither the source nor a mirror has.
+    local_acls: Listed,
+    share_groups: Listed,
     pending: Option<Rc<PendingRound>>,
-    /// The local topics whose source has been deleted or recreated.
-    orphans: BTreeSet<Uuid>,
+    /// See [`barrier::Barrier::released`].
+    released: BTreeSet<Uuid>,
     completed: Option<CompletedRound>,
+    /// The last round whose group offsets have been stored, or that had none.
+    offsets_round: (u32, u32),
+    /// See [`PendingRound::starts`]. They are those of the last completed round.
+    released_starts: Rc<BTreeMap<PartitionId, i64>>,
     promotion_wait: Option<String>,
 }
 
@@ -101,6 +138,8 @@ pub(super) fn start(mirroring: &Rc<Mirroring>, name: &str, mirror: &Mirror) -> R
         patterns: None,
         topics: topics::TopicCopier::default(),
         groups: offsets::GroupReader::default(),
+        surveyor: Surveyor::default(),
+        starts: Rc::default(),
         promotion: Promotion::default(),
     };
     io.spawn(Class::Background, rounds.run());
@@ -136,9 +175,8 @@ impl Runner {
                 break;
             }
             let ids = image.mirrors.topics_of(&self.name).flat_map(|(id, _)| partitions_of(&image, id));
-            let progress = progress::ask(&self.mirroring, &image, ids).await;
-            let trimmed = progress.iter().filter(|(_, it)| it.start > 0 && !it.is_sealed);
-            self.findings.borrow_mut().local_starts = trimmed.map(|(id, it)| (*id, it.start)).collect();
+            let starts = self.findings.borrow().released_starts.clone();
+            let progress = progress::ask_and_release(&self.mirroring, &image, ids, &starts).await;
             let waiting = offsets::store_when_reached(&self, &image, &progress).await;
             let Some(snapshot) = reporter.report(&self, &image, &progress, waiting).await else { break };
             let snapshot = Arc::new(snapshot);
@@ -152,14 +190,6 @@ impl Runner {
     }
 }
 
-/// The compiled forms of a mirror's patterns.
-struct Patterns {
-    texts: (String, Option<String>),
-    topics: Pattern,
-    groups: Option<Pattern>,
-    _memory: engine_runtime::memory::Loan,
-}
-
 /// The state of the task that reads the source.
 struct Rounds {
     runner: Rc<Runner>,
@@ -171,6 +201,9 @@ struct Rounds {
     patterns: Option<Patterns>,
     topics: topics::TopicCopier,
     groups: offsets::GroupReader,
+    surveyor: Surveyor,
+    /// See [`Survey::starts`]. They are from the last round that has found an undamaged source.
+    starts: Rc<BTreeMap<PartitionId, i64>>,
     promotion: Promotion,
 }
 
@@ -181,18 +214,22 @@ impl Rounds {
         let mirror = || runner.mirror(&mirroring.image()).cloned();
         while let Some(before) = mirror() {
             let began = mirroring.io().now();
+            let exclude_patterns = mirroring.image().mirrors.exclude_patterns.clone();
             let mut problems = Vec::new();
             if let Err(error) = self.round(&before, &mut problems).await {
                 problems.push(describe(&error));
                 self.promotion = Promotion::default();
+                self.surveyor.on_silence();
                 runner.findings.borrow_mut().promotion_wait = problems.last().cloned();
             }
             runner.findings.borrow_mut().problems = problems;
+            runner.findings.borrow_mut().ended_round_began = began;
             let topics = mirroring.image().mirrors.topics.clone();
             let is_promoting = topics.values().any(|topic| matches!(topic.phase, Phase::Promoting { .. }));
             let has_changed = || {
                 mirror().is_none_or(|now| now.settings != before.settings)
                     || !mirroring.image().mirrors.topics.ptr_eq(&topics)
+                    || !mirroring.image().mirrors.exclude_patterns.ptr_eq(&exclude_patterns)
             };
             runner
                 .pause(began + if is_promoting { PROMOTION_ROUND_INTERVAL } else { ROUND_INTERVAL }, has_changed)
@@ -213,25 +250,20 @@ impl Rounds {
     }
 
     async fn update_patterns(&mut self, mirror: &Mirror) -> Result<()> {
-        let texts = (mirror.settings.topics.clone(), mirror.settings.groups.clone());
-        if self.patterns.as_ref().is_some_and(|patterns| patterns.texts == texts) {
+        let mirroring = &self.runner.mirroring;
+        let image = mirroring.image();
+        let excluded = image.mirrors.exclude_pattern(&self.runner.name);
+        if self.patterns.as_ref().is_some_and(|patterns| patterns.are_from(&mirror.settings, excluded)) {
             return Ok(());
         }
-        let mirroring = &self.runner.mirroring;
-        let topics = compile(mirroring, &texts.0).await.map_err(anyhow::Error::msg)?;
-        let groups = match &texts.1 {
-            Some(text) => Some(compile(mirroring, text).await.map_err(anyhow::Error::msg)?),
-            None => None,
-        };
-        let mut memory = mirroring.memory.empty_loan();
-        memory.force_resize(topics.memory_bytes() + groups.as_ref().map_or(0, Pattern::memory_bytes));
-        self.patterns = Some(Patterns { texts, topics, groups, _memory: memory });
+        let patterns = Patterns::compile(mirroring, &mirror.settings, excluded).await;
+        self.patterns = Some(patterns.map_err(anyhow::Error::msg)?);
         self.groups = offsets::GroupReader::default();
         self.runner.findings.borrow_mut().pending = None;
         Ok(())
     }
 
-    /// Runs one round. A step that fails without ending the round adds to `problems`, and the round is then incomplete.
+    /// Runs one round. A step that fails without ending the round adds to `problems`.
     async fn round(&mut self, mirror: &Mirror, problems: &mut Vec<String>) -> Result<()> {
         let runner = self.runner.clone();
         let mirroring = &runner.mirroring;
@@ -242,83 +274,89 @@ impl Rounds {
         let round = (term.number, self.number);
         runner.findings.borrow_mut().round = round;
         self.finish_sealing(&term).await?;
+        let (offsets, metadata) = Box::pin(self.read_offsets_and_topics(&term, problems)).await?;
 
+        let asked_at = mirroring.io().now();
+        let patterns = &mut self.patterns.as_mut().expect("the patterns have been compiled").topics;
+        let mut survey =
+            Box::pin(self.surveyor.survey(&runner, &mut self.brokers, patterns, &metadata, problems)).await;
+        problems.extend(survey.damage.clone());
+        self.brokers.is_pinned = true;
+        let topics =
+            self.topics.copy(&runner, &mut self.brokers, (mirror, &term), (&metadata, &survey), problems).await;
         let image = mirroring.image();
-        let patterns = self.patterns.as_mut().expect("the patterns have been compiled");
-        let is_own = |name: &str| own_topic(&image, &runner.name, name).is_some();
-        let is_excluded = |name: &str| image.mirrors.excludes(&runner.name, name);
-        let mut selects = |name: &str| is_own(name) || !is_excluded(name) && patterns.topics.is_match(name) == Ok(true);
-        let has_pending = runner.findings.borrow().pending.is_some();
-        let mut offsets = Ok(offsets::SourceOffsets::new(mirroring));
-        if let Some(groups) = patterns.groups.as_mut().filter(|_| !has_pending) {
-            self.brokers.refresh().await?;
-            offsets = self.groups.read(&runner, &mut self.brokers, groups, &mut selects).await;
-            // A runner with a later term may read older offsets than these only if this term has not ended by now.
-            let confirmed = submit_one(mirroring, &runner.name, MirrorChange::Topics(term.clone(), Vec::new())).await;
-            confirmed.map_err(refused).context("the controller has not confirmed that this broker runs the mirror")?;
-        }
-        let offsets = offsets.inspect_err(|error| problems.push(describe(error))).ok();
-        problems.extend(self.groups.problem());
-
-        let metadata = self.brokers.all_metadata(&mut selects).await?;
-        runner.findings.borrow_mut().responded_at = Some(mirroring.io().now());
-        let has_all_topics = self.topics.copy(&runner, &mut self.brokers, (mirror, &term), &metadata, problems).await?;
-        let image = mirroring.image();
-        let ends = self.read_ends(&image, &metadata, problems).await;
         let is_finished = mirror.is_final && image.mirrors.topics_of(&runner.name).all(|(_, it)| it.phase.is_sealed());
-        let mut has_acls = true;
-        if mirror.settings.copies_acls && !is_finished {
-            let copied = acls::copy(&runner, &mut self.brokers, &term).await;
-            has_acls = copied.inspect_err(|error| problems.push(describe(error))).is_ok();
+        let mut acl_problem = None;
+        if mirror.settings.copies_acls && !is_finished && survey.trust == Trust::Everything {
+            acl_problem = Box::pin(acls::copy(&runner, &mut self.brokers, &term)).await.err().as_ref().map(describe);
+            problems.extend(acl_problem.clone());
         }
-        if let Some((offsets, ends)) = offsets.zip(ends).filter(|_| has_all_topics && has_acls && !has_pending)
-            && !self.may_miss_output(&offsets, &ends, problems)
-        {
-            let pending = PendingRound { round, began, offsets, ends, refused_at: Default::default() };
-            runner.findings.borrow_mut().pending = Some(Rc::new(pending));
+        self.brokers.is_pinned = false;
+        read_new_ends(&runner, &mut self.brokers, (&image, &metadata), &mut survey).await;
+
+        let facts =
+            Round { mirror: &runner.name, image: &image, metadata: &metadata, survey: &survey, topics: &topics };
+        let mut barrier = facts.barrier(patterns);
+        if let Some(Err(clause)) = offsets.as_ref().map(|offsets| facts.check_failovers(patterns, offsets)) {
+            barrier.is_complete = false;
+            barrier.obstacle = barrier.obstacle.or(clause);
         }
-        let wait = self.promotion.advance(&runner, &mut self.brokers, &term, &metadata).await;
+        if mirror.settings.groups.is_some() && survey.damage.is_none() {
+            problems
+                .extend(barrier.obstacle.iter().map(|clause| format!("no group offsets are copied, because {clause}")));
+        }
+        runner.findings.borrow_mut().publish(&facts, asked_at, &mut barrier);
+        let starts = self.starts.clone();
+        if survey.damage.is_none() {
+            self.starts = Rc::new(std::mem::take(&mut survey.starts));
+        }
+        if let Some(offsets) = offsets.filter(|_| survey.damage.is_none()) {
+            let mut findings = runner.findings.borrow_mut();
+            if offsets.is_complete && !offsets.topics().any(|name| own_topic(&image, &runner.name, name).is_some()) {
+                findings.offsets_round = round;
+            }
+            if barrier.is_complete {
+                let mut ends = std::mem::take(&mut survey.ends);
+                ends.retain(|id, _| !findings.released.contains(&id.topic_id));
+                let refused_at = Default::default();
+                findings.pending = Some(Rc::new(PendingRound { round, began, offsets, ends, starts, refused_at }));
+            }
+        }
+        let prerequisites = Prerequisites { metadata: &metadata, survey: &survey, topics: &topics, acl_problem };
+        let wait = Box::pin(self.promotion.advance(&runner, &mut self.brokers, &term, &prerequisites)).await;
         runner.findings.borrow_mut().promotion_wait = wait;
         Ok(())
     }
 
-    /// Returns true if a topic that has failed over is missing records below `ends`, which may be the output for `offsets`
-    /// (M14). The operator waives this check for a topic by removing it from the mirror's pattern.
-    fn may_miss_output(
+    /// Reads the source's group offsets, unless those of an earlier round are pending, and then its topics.
+    async fn read_offsets_and_topics(
         &mut self,
-        offsets: &offsets::SourceOffsets,
-        ends: &BTreeMap<PartitionId, i64>,
+        term: &Term,
         problems: &mut Vec<String>,
-    ) -> bool {
-        let image = self.runner.mirroring.image();
-        let mirror = &self.runner.name;
-        let pattern = &mut self.patterns.as_mut().expect("the patterns have been compiled").topics;
-        let has_failed_over = |phase| matches!(phase, Phase::Sealed { is_failover: true, .. });
-        let takes_offsets = |topic| own_topic(&image, mirror, topic).is_some_and(|(_, it)| !has_failed_over(it.phase));
-        if !offsets.topics().any(takes_offsets) {
-            return false;
+    ) -> Result<(Option<SourceOffsets>, SourceMetadata)> {
+        let runner = &self.runner;
+        let mirroring = &runner.mirroring;
+        let image = mirroring.image();
+        let patterns = self.patterns.as_mut().expect("the patterns have been compiled");
+        let is_own = |name: &str| own_topic(&image, &runner.name, name).is_some();
+        let is_excluded = |name: &str| image.mirrors.excludes(&runner.name, name);
+        let mut selects = |name: &str| is_own(name) || !is_excluded(name) && patterns.topics.selects(name);
+        let mut offsets = runner.findings.borrow().pending.is_none().then(|| SourceOffsets::new(mirroring));
+        if let Some(groups) = patterns.groups.as_mut().filter(|_| offsets.is_some()) {
+            self.brokers.refresh().await?;
+            let completed = runner.findings.borrow().completed.as_ref().map(|it| it.round);
+            self.groups.begin_round((term.number, self.number), completed);
+            let read = self.groups.read(mirroring, &mut self.brokers, groups, &mut selects).await;
+            offsets = read.inspect_err(|error| problems.push(describe(error))).ok();
+            // A runner with a later term may read older offsets than these only if this term has not ended by now.
+            let confirmed = submit_one(mirroring, &runner.name, MirrorChange::Topics(term.clone(), Vec::new())).await;
+            confirmed.map_err(refused).context("the controller has not confirmed that this broker runs the mirror")?;
         }
-        let misses_records = |id: PartitionId| {
-            let cut = image.mirrors.seal(id).flatten().and_then(|seal| seal.cut);
-            let had_stopped = image.mirrors.position(id).stop.is_some();
-            cut.zip(ends.get(&id))
-                .is_some_and(|(cut, end)| *end > cut.offset || cut.aborted_transactions > 0 || had_stopped)
-        };
-        for (id, _) in image.mirrors.topics_of(mirror).filter(|(_, it)| has_failed_over(it.phase)) {
-            let name = &image.topics[&id].name;
-            let has_cuts = image.mirrors.is_writable(id);
-            if (!has_cuts || partitions_of(&image, id).any(misses_records)) && pattern.is_match(name) != Ok(false) {
-                problems.extend(has_cuts.then(|| {
-                    format!(
-                        "no group offsets are copied, because the topic {name} has failed over and is missing records of \
-                         the source; fail over the other topics too, or remove it from --topics if no group needs to \
-                         write those records again"
-                    )
-                }));
-                return true;
-            }
-        }
-        false
+        problems.extend(self.groups.problems());
+        runner.findings.borrow_mut().share_groups = self.groups.share_groups().clone();
+        let metadata = self.brokers.all_metadata(&mut selects).await?;
+        runner.findings.borrow_mut().responded_at = Some(mirroring.io().now());
+        Ok((offsets, metadata))
     }
 
     /// Continues with the topics whose sealing a change of the controller has interrupted.
@@ -335,83 +373,63 @@ impl Rounds {
         let change = MirrorChange::Seal(term.clone(), topics, mirroring.io().wall_clock_ms());
         submit_one(mirroring, &self.runner.name, change).await.map_err(refused)
     }
+}
 
-    /// Reads the high watermarks of all partitions whose topics the source still has. Returns `None` if the high
-    /// watermark of a partition that copies is missing.
-    async fn read_ends(
-        &mut self,
-        image: &MetadataImage,
-        metadata: &SourceMetadata,
-        problems: &mut Vec<String>,
-    ) -> Option<BTreeMap<PartitionId, i64>> {
-        let runner = &self.runner;
-        let asked_at = runner.mirroring.io().now();
-        let mut orphans = BTreeSet::new();
-        let mut lookups = Vec::new();
-        let mut is_complete = true;
-        for (id, mirrored) in image.mirrors.topics_of(&runner.name) {
-            let name = &image.topics[&id].name;
-            match metadata.topics.get(name) {
-                Some(Ok(topic)) if topic.is_topic(mirrored.source_id) => lookups.extend(Lookup::all(image, id, topic)),
-                Some(Err(_)) => is_complete &= mirrored.phase.is_sealed(),
-                // The source also leaves out a topic that the mirror's user may no longer see. The topic counts until
-                // its partitions have stopped, which needs proof.
-                _ if mirrored.phase.is_sealed() || has_lost_source(image, id) => drop(orphans.insert(id)),
-                _ => is_complete = false,
+impl Findings {
+    /// Takes over the results of a round that began to ask for the source's ends at `asked_at`.
+    fn publish(&mut self, round: &Round<'_>, asked_at: Instant, barrier: &mut barrier::Barrier) {
+        let Round { mirror, image, metadata, survey, topics } = *round;
+        self.source_ends.retain(|id, _| image.topics.contains_key(&id.topic_id));
+        self.source_ends.extend(survey.ends.iter().map(|(id, end)| (*id, (*end, asked_at))));
+        self.source_partitions.retain(|id, _| image.topics.contains_key(id));
+        for (id, mirrored) in image.mirrors.topics_of(mirror) {
+            let source = metadata.topics.get(&image.topics[&id].name).and_then(|it| it.as_ref().ok());
+            match source.filter(|source| source.is_topic(mirrored.source_id)) {
+                Some(source) => _ = self.source_partitions.insert(id, source.leaders.len()),
+                None if survey.deleted.contains(&id) && survey.damage.is_none() => {
+                    _ = self.source_partitions.insert(id, 0)
+                }
+                None => _ = self.source_partitions.remove(&id),
             }
         }
-        let (ends, error) = self.brokers.list_offsets(&lookups, LATEST, false).await;
-        let is_missing = |it: &&Lookup<'_>| !ends.contains_key(&it.id) && image.mirrors.is_copying(it.id.topic_id);
-        if let Some(missing) = lookups.iter().find(is_missing) {
-            let reason = error.map_or("it has no leader".to_owned(), |error| describe(&error));
-            problems
-                .push(format!("cannot read the source's end of {}-{}: {reason}", missing.topic, missing.id.partition));
-            is_complete = false;
-        }
-        problems.extend(find_deleted_records(runner, &mut self.brokers, image, lookups).await);
-        let mut findings = runner.findings.borrow_mut();
-        findings.source_ends.retain(|id, _| image.topics.contains_key(&id.topic_id));
-        findings.source_ends.extend(ends.iter().map(|(id, end)| (*id, (*end, asked_at))));
-        findings.orphans = orphans;
+        self.diverged.clone_from(&survey.diverged);
+        self.ignored_topics.clone_from(&topics.ignored);
+        self.released = std::mem::take(&mut barrier.released);
+        self.is_source_damaged = survey.damage.is_some();
+        self.obstacle = survey.damage.clone().or(barrier.obstacle.take());
         // After an unclean election, the source may never reach its old high watermark again.
-        let has_shrunk = |(id, end): (&PartitionId, &i64)| ends.get(id).is_some_and(|now| now < end);
-        findings.pending.take_if(|pending| pending.ends.iter().any(has_shrunk));
-        is_complete.then_some(ends)
+        let has_shrunk = |(id, end): (&PartitionId, &i64)| survey.ends.get(id).is_some_and(|now| now < end);
+        self.pending.take_if(|pending| survey.damage.is_some() || pending.ends.iter().any(has_shrunk));
     }
 }
 
-/// Returns a problem if a copy starts after its source. The local starts are taken first, because they follow the
-/// source's (M6).
-async fn find_deleted_records(
+/// Adds the high watermarks of the topics that the round has created to `survey`.
+async fn read_new_ends(
     runner: &Runner,
     brokers: &mut SourceBrokers,
-    image: &MetadataImage,
-    mut lookups: Vec<Lookup<'_>>,
-) -> Option<String> {
-    let local_starts = runner.findings.borrow().local_starts.clone();
-    lookups.retain(|it| local_starts.contains_key(&it.id) && image.mirrors.position(it.id).stop.is_none());
-    let (starts, _) = brokers.list_offsets(&lookups, EARLIEST, false).await;
-    let first = lookups.iter().find(|it| starts.get(&it.id).is_some_and(|start| *start < local_starts[&it.id]))?;
-    Some(format!(
-        "this cluster has deleted records of {}-{} that the source still has; raise --max-disk and `resync`",
-        first.topic, first.id.partition
-    ))
+    (image, metadata): (&MetadataImage, &SourceMetadata),
+    survey: &mut Survey,
+) {
+    let mut lookups = Vec::new();
+    for (id, mirrored) in image.mirrors.topics_of(&runner.name).filter(|(id, _)| !survey.unchecked.contains(id)) {
+        let source = metadata.topics.get(&image.topics[&id].name).and_then(|it| it.as_ref().ok());
+        if let Some(source) = source.filter(|it| it.is_topic(mirrored.source_id) && !mirrored.phase.is_sealed()) {
+            lookups.extend(Lookup::all(image, id, source).into_iter().filter(|it| !survey.ends.contains_key(&it.id)));
+        }
+    }
+    survey.ends.extend(brokers.list_offsets(&lookups, LATEST, false).await.0);
 }
 
-/// Returns true if a partition of the topic has stopped because the source has deleted or recreated the topic.
-fn has_lost_source(image: &MetadataImage, topic_id: Uuid) -> bool {
-    use engine_metadata::metadata::mirrors::StopReason::{TopicDeleted, TopicRecreated};
-    let mut stops = image.mirrors.positions_of(topic_id).filter_map(|(_, position)| position.stop.as_ref());
-    stops.any(|stop| matches!(stop.reason, TopicDeleted | TopicRecreated))
-        || partitions_of(image, topic_id).all(|id| image.mirrors.position(id).stop.is_some())
+/// Returns the number of the topic's first partitions that are or have been copies.
+fn copied_partitions(image: &MetadataImage, topic_id: Uuid) -> usize {
+    match image.mirrors.topics[&topic_id].phase {
+        Phase::Sealed { partitions, .. } => partitions as usize,
+        _ => image.topics[&topic_id].partitions.len(),
+    }
 }
 
 /// Returns the local topic `topic` if it belongs to the mirror `name`.
-fn own_topic<'a>(
-    image: &'a MetadataImage,
-    name: &str,
-    topic: &str,
-) -> Option<(Uuid, &'a engine_metadata::metadata::mirrors::MirroredTopic)> {
+fn own_topic<'a>(image: &'a MetadataImage, name: &str, topic: &str) -> Option<(Uuid, &'a MirroredTopic)> {
     let id = *image.names.get(topic)?;
     image.mirrors.topics.get(&id).filter(|it| it.mirror.as_deref() == Some(name)).map(|it| (id, it))
 }

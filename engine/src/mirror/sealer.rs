@@ -11,13 +11,15 @@ use engine_metadata::metadata::mirrors::{Cut, PartitionUpdate};
 use engine_runtime::io::YieldBudget;
 use engine_runtime::io::local::Notify;
 use engine_storage::log::PartitionId;
-use engine_storage::shard::mirroring::Leadership;
+use engine_storage::shard::Refusal;
+use engine_storage::shard::mirroring::{CopyReport, Leadership};
 
 use super::Mirroring;
 
 /// How long one pass waits for commits.
 const COMMIT_TIMEOUT: Duration = Duration::from_millis(500);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+const CANNOT_SEAL: &str = "the partition is not writable yet";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
@@ -73,12 +75,19 @@ impl Sealer {
         let io = self.mirroring.io();
         let shard = self.mirroring.core.shard();
         let yield_budget = YieldBudget::new(io);
+        // The status shows these reports. They are replaced in each pass.
+        let mut _reports: Vec<Rc<CopyReport>> = Vec::new();
         loop {
             let mut appended = Vec::new();
+            let mut problems: Vec<(PartitionId, Rc<str>)> = Vec::new();
             for (at, mut step) in self.assigned.wait_until(|| self.unfinished()).await {
                 yield_budget.spend(1).await;
                 if step == Step::Inspect {
-                    step = shard.seal_mirrored(at).await.map_or(step, |cut| cut.map_or(Step::Done, Step::AwaitCommit));
+                    match shard.seal_mirrored(at).await {
+                        Ok(cut) => step = cut.map_or(Step::Done, Step::AwaitCommit),
+                        Err(Refusal::Changed) => {}
+                        Err(refusal) => problems.push((at.id, format!("{CANNOT_SEAL}, because {refusal}").into())),
+                    }
                     self.set_step(at, step);
                 }
                 if let Step::AwaitCommit(cut) = step {
@@ -88,10 +97,23 @@ impl Sealer {
             let end = |cut: &Cut| if planted!(MirrorWritableBeforeCommit) { 0 } else { cut.reset_offset + 1 };
             let ends = Vec::from_iter(appended.iter().map(|(at, cut)| (*at, end(cut))));
             let are_committed = shard.wait_for_commits(&ends, io.now() + COMMIT_TIMEOUT).await;
-            for ((at, cut), _) in appended.into_iter().zip(are_committed).filter(|(_, is_committed)| *is_committed) {
-                self.mirroring.updates.push(at, PartitionUpdate::Cut(cut));
-                self.set_step(at, Step::Done);
+            for ((at, cut), is_committed) in appended.into_iter().zip(are_committed) {
+                if is_committed {
+                    self.mirroring.updates.push(at, PartitionUpdate::Cut(cut));
+                    self.set_step(at, Step::Done);
+                } else {
+                    problems
+                        .push((at.id, format!("{CANNOT_SEAL}, because a local replica has not stored the end").into()));
+                }
             }
+            // A partition may have been attached again, and then has the report of its copy.
+            problems.retain(|(id, _)| self.partitions.borrow().contains_key(id));
+            let report = |(id, problem)| {
+                let report = shard.mirror_reports.open(id);
+                report.problem.replace(Some(problem));
+                report
+            };
+            _reports = problems.into_iter().map(report).collect();
             io.sleep(RETRY_DELAY).await;
         }
     }

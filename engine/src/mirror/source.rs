@@ -22,13 +22,18 @@ use wire::protocol::messages::offset_for_leader_epoch::{
 use wire::protocol::{ApiKey, Decoder, ErrorCode, Message, Request, ResponseHeader, Uuid};
 
 use super::memory::Charge;
-use super::{Mirroring, SourceConfig};
+use super::{CLIENT_ID, Mirroring, SourceConfig};
 
-const CLIENT_ID: &str = "corelog-mirror";
 /// The topic with the state of Kafka's tiered storage (KIP-405). Metadata does not mark it as internal.
 const REMOTE_LOG_METADATA: &str = "__remote_log_metadata";
-/// How long the source may take for each of these: reading a request, beginning its response, and ending it.
+/// How long the source may take for each of these: reading a request, beginning its response, and sending the next
+/// [`MIN_PROGRESS_BYTES`] of it.
 const TIMEOUT: Duration = Duration::from_secs(15);
+const MIN_PROGRESS_BYTES: usize = 8 << 10;
+/// How long one response may hold its memory while it arrives.
+const MAX_TRANSFER_TIME: Duration = Duration::from_mins(10);
+/// The most entries of [`SourceMetadata::sampled_ids`].
+const MAX_SAMPLED_IDS: usize = 32;
 /// The memory of an idle connection with TLS, in bytes.
 const CONNECTION_BYTES: usize = 24 << 10;
 /// The most memory of one array element of a decoded response, in bytes.
@@ -119,6 +124,8 @@ pub(super) struct SourceMetadata {
     pub brokers: BTreeMap<i32, Address>,
     /// Each topic, or its error code.
     pub topics: BTreeMap<String, Result<TopicMetadata, i16>>,
+    /// The lowest ids of all topics in the responses, whether selected or not. They identify the source's history.
+    pub sampled_ids: BTreeSet<Uuid>,
     charge: Charge,
 }
 
@@ -202,6 +209,7 @@ impl Source {
                 mirroring: self.mirroring.clone(),
                 inner,
                 cluster_id: String::new(),
+                is_usable: true,
                 _charge: charge,
             };
             let request = MetadataRequest { topics: Some(Vec::new()), ..Default::default() };
@@ -220,16 +228,20 @@ impl Source {
 /// A response that has not been decoded.
 pub(super) struct Frame {
     pub bytes: Bytes,
+    /// The time from the first bytes, or from the grant of the memory, to the last.
+    pub transfer_time: Duration,
     version: i16,
     correlation_id: i32,
     _charge: Charge,
 }
 
-/// An authenticated connection. It is unusable after any error.
+/// An authenticated connection.
 pub(super) struct SourceConnection {
     mirroring: Rc<Mirroring>,
     inner: Connection,
     pub cluster_id: String,
+    /// False after a request whose response has not been read completely.
+    pub is_usable: bool,
     _charge: Charge,
 }
 
@@ -246,17 +258,26 @@ impl SourceConnection {
 
     /// Sends a request and reads its response.
     pub(super) async fn exchange<'q, R: Request<'q>>(&mut self, request: &R, version: i16) -> Result<Frame> {
+        ensure!(std::mem::take(&mut self.is_usable), "an earlier request has broken the connection");
         within(self.mirroring.io(), TIMEOUT, self.inner.send(request, version)).await?;
-        self.receive(version).await
+        self.receive(version).await.inspect(|_| self.is_usable = true)
     }
 
     async fn receive(&mut self, version: i16) -> Result<Frame> {
         let io = self.mirroring.io();
         let size = within(io, TIMEOUT, self.inner.reader.next_size()).await?;
         let charge = self.mirroring.memory.for_response(size).await?;
-        let bytes = self.inner.receive().await?;
+        let began = io.now();
+        let bytes = loop {
+            let part = within(io, TIMEOUT, self.inner.reader.next_within(MIN_PROGRESS_BYTES)).await;
+            match part.context("the response has stalled")? {
+                Some(bytes) => break bytes,
+                None => ensure!(io.now().since(began) < MAX_TRANSFER_TIME, "the link is too slow for {size} bytes"),
+            }
+        };
         self.inner.reader.release_buffer();
-        Ok(Frame { bytes, version, correlation_id: self.inner.correlation_id, _charge: charge })
+        let transfer_time = io.now().since(began);
+        Ok(Frame { bytes, transfer_time, version, correlation_id: self.inner.correlation_id, _charge: charge })
     }
 
     /// Decodes a response, and passes it to `read`.
@@ -309,7 +330,7 @@ impl SourceConnection {
 
     fn empty_metadata(&self) -> SourceMetadata {
         let charge = self.mirroring.memory.empty_state();
-        SourceMetadata { brokers: BTreeMap::new(), topics: BTreeMap::new(), charge }
+        SourceMetadata { brokers: BTreeMap::new(), topics: BTreeMap::new(), sampled_ids: BTreeSet::new(), charge }
     }
 
     async fn add_metadata(
@@ -319,7 +340,8 @@ impl SourceConnection {
         selects: &mut dyn FnMut(&str) -> bool,
     ) -> Result<()> {
         // Older versions cannot forbid the creation of a topic.
-        ensure!(self.version(ApiKey::Metadata)? >= 4, "the source is older than Kafka 1.0");
+        let is_recent = self.version(ApiKey::Metadata)? >= 4 && self.version(ApiKey::DescribeConfigs).is_ok();
+        ensure!(is_recent, "the source is older than Kafka 1.1");
         let mirroring = self.mirroring.clone();
         let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
         let read = self.call(&request, i16::MAX, |response| {
@@ -327,6 +349,11 @@ impl SourceConnection {
             for broker in &response.brokers {
                 if metadata.brokers.insert(broker.node_id, Address::new(&broker.host, broker.port)?).is_none() {
                     mirroring.memory.grow(&mut metadata.charge, METADATA_ENTRY_BYTES + broker.host.len(), "brokers")?;
+                }
+            }
+            for topic in response.topics.iter().filter(|topic| !topic.topic_id.is_zero()) {
+                if metadata.sampled_ids.insert(topic.topic_id) && metadata.sampled_ids.len() > MAX_SAMPLED_IDS {
+                    metadata.sampled_ids.pop_last();
                 }
             }
             for topic in response.topics.iter().filter(|topic| !topic.is_internal) {

@@ -42,6 +42,16 @@ struct Appended {
     is_aborted: bool,
 }
 
+impl Appended {
+    fn new(key: u8, value_bytes: Option<usize>) -> Appended {
+        Appended { key, value: value_bytes.map(|bytes| vec![key; bytes]), at_ms: 0, is_aborted: false }
+    }
+
+    fn aborted(self) -> Appended {
+        Appended { is_aborted: true, ..self }
+    }
+}
+
 type Log = BTreeMap<i64, Appended>;
 
 /// The log is so small that only compaction causes a segment to be written.
@@ -139,6 +149,26 @@ struct Workload {
 }
 
 impl Workload {
+    fn new(world: &Rc<World>, node: NodeId, seed: u64) -> Workload {
+        let (logs, sequences, epochs) = Default::default();
+        Workload { world: world.clone(), node, seed, rng: Rng::new(seed), logs, sequences, epochs }
+    }
+
+    /// Appends one record to partition 0. The producer 10 is transactional.
+    fn append_one(&mut self, broker: &Broker, (id, epoch, sequence): (i64, i16, i32), record: Appended) {
+        let guard = (id == 10).then(|| broker.verify(0, (id, epoch), sequence)).and_then(|verified| match verified {
+            Verification::NeedsCoordinator(guard) => Some(guard),
+            Verification::Open => None,
+        });
+        let at_ms = broker.core.io().wall_clock_ms();
+        let mut batch = BatchBuilder::new().producer(id, epoch, sequence).transactional(id == 10);
+        batch.append(at_ms, Some(&[record.key]), record.value.as_deref(), &[]);
+        let part = ProducePart { id: broker.id(0), records: batch.finish().into(), guard };
+        let result = broker.append(-1, vec![part]).remove(0);
+        assert_eq!(result.error, ErrorCode::None);
+        self.logs.entry(0).or_default().insert(result.base_offset, Appended { at_ms, ..record });
+    }
+
     fn start(&self, run: u64) -> Broker {
         let settings = [("log.retention.check.interval.ms", "100"), ("log.cleaner.backoff.ms", "50")];
         let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
@@ -147,7 +177,10 @@ impl Workload {
             journal_bypass: [BypassPolicy::Off, BypassPolicy::MinBatch(400)][(self.seed % 2) as usize],
             ..TestNode::config([1, 3, 2][((self.seed + run) % 3) as usize])
         };
-        Broker::start(self.world.clone(), self.node, config, PARTITIONS, TOPIC)
+        // Small segments stay apart, so that a pass for tombstones skips some.
+        let segment_bytes = ["-1", "3000", "1500"][(self.seed / 2 % 3) as usize];
+        let topic = [TOPIC, &[("internal.segment.bytes", segment_bytes)]].concat();
+        Broker::start(self.world.clone(), self.node, config, PARTITIONS, &topic)
     }
 
     fn append(&mut self, broker: &Broker) {
@@ -159,13 +192,13 @@ impl Workload {
         self.sequences.insert(producer, sequence + records);
     }
 
-    /// Runs a transaction of one to three batches, interleaved with other appends.
+    /// Runs a transaction of up to three batches, interleaved with other appends.
     fn transact(&mut self, broker: &Broker) {
         let partition = self.rng.below(PARTITIONS as u64) as i32;
         let (id, is_aborted) = (10 + self.rng.below(2) as i64, self.rng.below(2) == 0);
         let epoch = self.epochs.get(&(partition, id)).copied().unwrap_or(0);
         let mut sequence = 0;
-        for _ in 0..1 + self.rng.below(3) {
+        for _ in 0..self.rng.below(4) {
             let guard = match broker.verify(partition, (id, epoch), sequence) {
                 Verification::NeedsCoordinator(guard) => Some(guard),
                 Verification::Open => None,
@@ -289,15 +322,7 @@ impl Workload {
 fn run_seed(seed: u64) -> (usize, usize) {
     let world = Rc::new(World::new(seed, Faults::none()));
     let node = world.add_node();
-    let mut workload = Workload {
-        world: world.clone(),
-        node,
-        seed,
-        rng: Rng::new(seed),
-        logs: BTreeMap::new(),
-        sequences: BTreeMap::new(),
-        epochs: BTreeMap::new(),
-    };
+    let mut workload = Workload::new(&world, node, seed);
     let mut missing = 0;
     for run in 0..5 {
         let broker = workload.start(run);
@@ -328,45 +353,60 @@ fn run_seed(seed: u64) -> (usize, usize) {
 #[test]
 fn commit_after_compacted_abort_takes_effect() {
     let world = Rc::new(World::new(1, Faults::none()));
-    let node = world.add_node();
-    let mut workload = Workload {
-        world: world.clone(),
-        node,
-        // Large batches bypass the journal.
-        seed: 1,
-        rng: Rng::new(1),
-        logs: BTreeMap::new(),
-        sequences: BTreeMap::new(),
-        epochs: BTreeMap::new(),
-    };
+    // With this seed, large batches bypass the journal.
+    let mut workload = Workload::new(&world, world.add_node(), 1);
     let broker = workload.start(0);
-    let mut append = |producer: (i64, i16), sequence, key: u8, value: Option<&[u8]>| {
-        let (is_transactional, now_ms) = (producer.0 == 10, broker.core.io().wall_clock_ms());
-        let guard =
-            is_transactional.then(|| broker.verify(0, producer, sequence)).and_then(|verified| match verified {
-                Verification::NeedsCoordinator(guard) => Some(guard),
-                Verification::Open => None,
-            });
-        let mut batch = BatchBuilder::new().producer(producer.0, producer.1, sequence).transactional(is_transactional);
-        batch.append(now_ms, Some(&[key]), value, &[]);
-        let part = ProducePart { id: broker.id(0), records: batch.finish().into(), guard };
-        let result = broker.append(-1, vec![part]).remove(0);
-        assert_eq!(result.error, ErrorCode::None);
-        let value = value.map(<[u8]>::to_vec);
-        let record = Appended { key, value, at_ms: now_ms, is_aborted: is_transactional && key != 1 };
-        workload.logs.entry(0).or_default().insert(result.base_offset, record);
+    let mut append = |producer, record| {
+        workload.append_one(&broker, producer, record);
         // Wait, so that the next append rolls the segment and makes it eligible for compaction.
         world.run_for(Duration::from_millis(400));
     };
-    append((1, 0), 0, 1, Some(&[1; 500]));
-    append((10, 0), 0, 2, Some(&[2; 500]));
+    append((1, 0, 0), Appended::new(1, Some(500)));
+    append((10, 0, 0), Appended::new(2, Some(500)).aborted());
     assert_eq!(broker.write_marker(0, (10, 1), false), ErrorCode::None);
-    (1..3).for_each(|sequence| append((1, 0), sequence, 3, Some(&[3; 500])));
-    append((10, 1), 0, 1, None);
+    (1..3).for_each(|sequence| append((1, 0, sequence), Appended::new(3, Some(500))));
+    append((10, 1, 0), Appended::new(1, None));
     assert_eq!(broker.write_marker(0, (10, 2), true), ErrorCode::None);
-    (3..12).for_each(|sequence| append((1, 0), sequence, 3, Some(&[3; 500])));
+    (3..12).for_each(|sequence| append((1, 0, sequence), Appended::new(3, Some(500))));
     let missing = workload.check(&broker, 0);
     assert!(missing > 3, "compaction removed only {missing} records");
+}
+
+/// A pass for the tombstones of the first and the third segment skips the second, which has an aborted and a committed
+/// transaction. The third also has an abort marker of the same producer without records.
+#[test]
+fn an_abort_without_records_takes_no_entry_of_a_skipped_segment() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    // With this seed, a segment has 3,000 bytes.
+    let mut workload = Workload::new(&world, world.add_node(), 2);
+    let broker = workload.start(0);
+    let pause = || world.run_for(Duration::from_millis(200));
+    let append = |workload: &mut Workload, record| workload.append_one(&broker, (-1, -1, -1), record);
+    broker.set_topic_config("min.cleanable.dirty.ratio", "1");
+    append(&mut workload, Appended::new(1, Some(2_000)));
+    append(&mut workload, Appended::new(2, None));
+    pause();
+    workload.append_one(&broker, (10, 0, 0), Appended::new(3, Some(1)).aborted());
+    assert_eq!(broker.write_marker(0, (10, 1), false), ErrorCode::None);
+    workload.append_one(&broker, (10, 1, 0), Appended::new(4, Some(2_000)));
+    assert_eq!(broker.write_marker(0, (10, 2), true), ErrorCode::None);
+    pause();
+    append(&mut workload, Appended::new(5, Some(1_500)));
+    append(&mut workload, Appended::new(6, None));
+    pause();
+    append(&mut workload, Appended::new(7, Some(1)));
+    pause();
+    broker.set_topic_config("min.cleanable.dirty.ratio", "0");
+    for step in 0..15 {
+        pause();
+        if step == 3 {
+            assert_eq!(broker.write_marker(0, (10, 3), false), ErrorCode::None);
+        } else if step < 5 {
+            append(&mut workload, Appended::new(7, Some(1)));
+        }
+        let found = workload.read(&broker, 0, 0);
+        assert!(found.values().any(|record| record.key == 4), "a committed record is hidden in step {step}");
+    }
 }
 
 /// Compaction skips a batch that is too large to decompress in memory. Later tombstones must be kept until that batch
@@ -553,4 +593,9 @@ fn planted_bugs_are_found() {
         println!("{bug:?}: {found} of 20");
         assert!(found > 0, "{bug:?} goes unnoticed");
     }
+    plant(Some(Bug::AbortEntryMisplaced));
+    assert!(std::panic::catch_unwind(an_abort_without_records_takes_no_entry_of_a_skipped_segment).is_err());
+    let seed = (0..500).find(|seed| std::panic::catch_unwind(|| run_seed(*seed)).is_err());
+    plant(None);
+    println!("AbortEntryMisplaced: seed {}", seed.expect("the random workload finds a misplaced entry"));
 }

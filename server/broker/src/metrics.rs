@@ -291,6 +291,8 @@ impl Renderer<'_> {
         });
         let help = "Partitions that cannot be compacted. The server log gives the reason.";
         self.gauge("corelog_uncleanable_partitions", help, |core| &core.housekeeping.uncleanable);
+        let help = "Times that a follower began its copy again, because its leader had removed a tombstone before it.";
+        self.counter("corelog_replica_restarts_total", help, |core| &core.housekeeping.restarted_copies);
         let help = "Bytes of internal topics that coordinators have replayed after a start or a leader change.";
         self.counter("corelog_coordinator_loaded_bytes_total", help, |core| {
             &core.housekeeping.coordinator_loaded_bytes

@@ -31,6 +31,9 @@ pub(crate) async fn start(broker: &Rc<Broker>) -> Result<(), String> {
             "the cluster has ACLs, but this node does not enforce them; set authorizer.class.name on all nodes"
         );
     }
+    if io.core() == 0 {
+        crate::security::ineffective_acls::warn(&broker.image().acls);
+    }
     if security.all_tls().next().is_some() {
         // Apply dynamically configured stores first. Otherwise a restart would trust peers that only the static stores
         // accept.

@@ -14,16 +14,18 @@ import { html } from '../lib/ui.js';
 
 const TONES = { mirroring: 'ok', promoting: 'info', sealing: 'info', writable: 'neutral', stopped: 'danger' };
 
-function Notices({ mirror: { problems, promotion_wait, skipped_offsets, stranded_offsets, is_paused } }) {
+function Notices({ mirror: { problems, promotion_wait, skipped_offsets, stranded_offsets, uncounted, is_paused } }) {
   const notice = (tone, title, text) => html`
     <${Notice} tone=${tone}><strong>${title}.</strong> <${Message} value=${`${text}.`} /><//>`;
   const skipped = `The source deleted ${format.count(skipped_offsets, 'offset')} before the mirror copied them`;
   const stranded = `The source has ${format.count(stranded_offsets, 'offset')} that are missing in the writable topics`;
+  const unknown = 'The source may have records that are missing in the writable topics, and they cannot be counted now';
   return html`
     ${problems.map((problem) => notice(is_paused ? 'warning' : 'danger', 'Problem', problem))}
     ${promotion_wait && notice('info', 'The promotion is waiting', format.capitalize(promotion_wait))}
     ${skipped_offsets > 0 && notice('warning', 'Records were skipped', skipped)}
-    ${stranded_offsets > 0 && notice('warning', 'Records are stranded', stranded)}`;
+    ${stranded_offsets > 0 && notice('warning', 'Records are stranded', stranded)}
+    ${uncounted > 0 && notice('warning', 'Stranded records are unknown', unknown)}`;
 }
 
 function Totals({ mirror }) {

@@ -105,6 +105,16 @@ pub(crate) fn read_follower_after_crash() {
 /// Compaction K9: a transaction must end on a replica that has its records, even if the leader has compacted the marker
 /// away.
 pub(crate) fn miss_a_commit_marker() {
+    with_missed_marker(|client, start_all| {
+        start_all();
+        client.move_to(&[3, 1, 2], 3);
+        assert_transaction_has_ended(client);
+    });
+}
+
+/// Stops broker 3 between a transaction's records and their marker, which the leader then removes. `then` gets a
+/// function that starts the broker again.
+fn with_missed_marker(then: fn(&ScenarioClient<'_>, &mut dyn FnMut())) {
     with_three_idle(1, Topic::Keyed, |cluster, clients, nemesis| {
         let (client, world) = (ScenarioClient { cluster, clients, partition_id: (Topic::Keyed, 0) }, &cluster.world);
         client.set_config(BROKER_RESOURCE, "", "producer.id.expiration.ms", "1000");
@@ -122,9 +132,49 @@ pub(crate) fn miss_a_commit_marker() {
         client.set_config(TOPIC_RESOURCE, "keyed", "leader.replication.throttled.replicas", "");
         client.produce(vec![(KEY, Some(1))]);
         [100, 1_000].into_iter().for_each(|first_key| write_other_keys(&client, first_key));
-        nemesis.start_all();
+        then(&client, &mut || nemesis.start_all());
+    });
+}
+
+/// Compaction K11: the copy takes several times `delete.retention.ms`, while tombstones keep expiring.
+#[test]
+#[ignore = "long"]
+fn new_replica_finishes_its_copy_while_tombstones_expire() {
+    with_three_idle(1, Topic::Keyed, |cluster, clients, _| {
+        let client = ScenarioClient { cluster, clients, partition_id: (Topic::Keyed, 0) };
+        client.set_config(TOPIC_RESOURCE, "keyed", "delete.retention.ms", "200");
+        client.move_to(&[1, 2], 2);
+        [100, 1_000, 2_000].into_iter().for_each(|first_key| write_other_keys(&client, first_key));
+        client.set_config(TOPIC_RESOURCE, "keyed", "leader.replication.throttled.replicas", "*");
+        client.set_config(BROKER_RESOURCE, "1", "leader.replication.throttled.rate", "2000");
+        client.request_replicas(vec![1, 2, 3]);
+        let is_in_sync = (0..120).any(|step| {
+            client.produce(vec![(10_000 + step, None)]);
+            cluster.world.run_for(ms(500));
+            client.retry(async |_, router, id| router.refresh().await.and_then(|()| router.partition(id))).isr.len()
+                == 3
+        });
+        let restarts: u64 = cluster.brokers()[2].stats().iter().map(|it| it.housekeeping.restarted_copies.get()).sum();
+        assert!(is_in_sync && restarts == 0, "the copy has started again {restarts} times");
+    });
+}
+
+/// Compaction K9: the producer's next transaction begins before the replica knows that it has missed the marker.
+#[test]
+#[ignore = "long"]
+fn next_transaction_does_not_move_the_stable_offset_before_a_missed_marker() {
+    with_missed_marker(|client, start_all| {
+        let end = client.clients.known.borrow().end(client.partition_id);
+        let writer = open_transaction(client);
+        // A later pass of the leader extends the compacted range beyond the open transaction's first record.
+        write_other_keys(client, 4_000);
+        client.set_config(BROKER_RESOURCE, "3", "log.cleaner.backoff.ms", "600000");
+        start_all();
         client.move_to(&[3, 1, 2], 3);
-        assert_transaction_has_ended(&client);
+        let stable = client.retry(async |_, router, id| load::last_stable_offset(router, id).await);
+        assert!((end - 20..=end).contains(&stable), "the last stable offset is {stable}, not near {end}");
+        client.cluster.world.block_on(client.cluster.clients, move |_| writer.finish(false));
+        client.produce(vec![(KEY, Some(2))]);
     });
 }
 

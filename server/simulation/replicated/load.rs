@@ -36,6 +36,7 @@ use super::router::Router;
 use super::scripted::TOPIC_RESOURCE;
 use super::sharing::{self, Deliveries};
 use super::{atomic, ms, voters};
+use crate::aborts::Aborts;
 use crate::clients::error;
 use crate::connection::ConnectionLost;
 use crate::shared::{CoordinatorLoad, Shared};
@@ -411,8 +412,7 @@ async fn fetch(
         other => panic!("{partition_id:?} returned {other:?} at offset {offset}"),
     }
     let mut fetched = Fetched { next: offset, high_watermark: reported.high_watermark, ..Fetched::default() };
-    let mut aborted: BTreeSet<_> =
-        reported.aborted_transactions.iter().flatten().map(|it| (it.producer_id, it.first_offset)).collect();
+    let mut aborts = Aborts::of(reported);
     let bytes: Vec<u8> = reported.records.iter().flat_map(Records::slices).flatten().copied().collect();
     for batch in batches(&bytes).map(|batch| batch.expect("the batch is complete")) {
         assert!(
@@ -425,9 +425,7 @@ async fn fetch(
             fetched.next
         );
         fetched.next = batch.last_offset() + 1;
-        let open = aborted.range((batch.producer_id(), 0)..=(batch.producer_id(), batch.base_offset())).next().copied();
-        if batch.attributes().is_control() || open.is_some() {
-            aborted.retain(|it| Some(*it) != open || !batch.attributes().is_control());
+        if !aborts.delivers(&batch) {
             continue;
         }
         fetched.records.extend(records_of(&batch).into_iter().filter(|(at, _)| *at >= offset));

@@ -1,7 +1,10 @@
-//! Mirroring: the requests that all tests send, scenarios for single rules, and a hostile source. The seeded test is
-//! [`super::combined::mirrored`].
+//! Mirroring: the requests that all tests send, scenarios for single rules, and a hostile source. The seeded tests are
+//! [`disasters`] and [`super::combined::mirrored`].
 
+pub(crate) mod disasters;
+mod faults;
 pub(crate) mod hostile;
+mod obstacles;
 mod pair;
 pub(crate) mod scenarios;
 

@@ -9,6 +9,7 @@ use engine::mirror::api::{
     Action, Created, DigestRequest, Digests, MirrorList, MirrorRequest, MirrorSettings, MirrorStatus, TopicOutcome,
     TopicPage, TopicStatus,
 };
+use engine_runtime::version::Version;
 use serde::de::DeserializeOwned;
 use wire::protocol::{ApiKey, ErrorCode};
 
@@ -99,9 +100,12 @@ impl AdminClient {
         &self,
         name: &str,
         settings: &MirrorSettings,
+        excluded_topics: &str,
         is_dry_run: bool,
     ) -> AdminResult<Created> {
-        let request = about(name, Action::Create { settings: settings.clone(), is_dry_run });
+        self.check_exclusion(excluded_topics)?;
+        let excluded_topics = excluded_topics.to_owned();
+        let request = about(name, Action::Create { settings: settings.clone(), excluded_topics, is_dry_run });
         let created = self.ask_source(Target::Any, &request)?;
         if !is_dry_run {
             self.await_visible(|| Ok(self.mirrors()?.iter().any(|mirror| mirror.name == name)));
@@ -109,17 +113,37 @@ impl AdminClient {
         Ok(created)
     }
 
-    /// Replaces the settings `before` by `after`. With `retries`, the stopped partitions repeat their checks.
+    /// Fails if the cluster may have a broker of version 0.1.0, which would ignore the pattern `excluded_topics`.
+    pub(crate) fn check_exclusion(&self, excluded_topics: &str) -> AdminResult<()> {
+        if excluded_topics.is_empty()
+            || self.versions(Target::Any)?.is_none_or(|it| it.finalized >= Version::V2.level())
+        {
+            return Ok(());
+        }
+        let message = "--exclude-topics needs corelog.version 2. Run `corelog cluster upgrade`, or narrow --topics";
+        Err(AdminError::from_code(ErrorCode::UnsupportedVersion, Some(message)))
+    }
+
+    /// Replaces the settings `before` by `after`, and the excluded topics if some are given. With `retries`, the stopped partitions repeat their checks.
     pub(crate) fn alter_mirror(
         &self,
         name: &str,
         before: &MirrorSettings,
         after: &MirrorSettings,
+        excluded_topics: Option<&str>,
         retries: bool,
     ) -> AdminResult<()> {
-        let request = about(name, Action::Alter { before: before.clone(), after: after.clone(), retries });
+        let action = Action::Alter {
+            before: before.clone(),
+            after: after.clone(),
+            retries,
+            excluded_topics: excluded_topics.map(str::to_owned),
+        };
+        let request = about(name, action);
         self.change_json_idempotent::<()>(Target::Any, API, &request)?;
-        self.await_visible(|| Ok(self.mirror(name)?.settings == *after));
+        let is_visible =
+            |it: MirrorStatus| it.settings == *after && excluded_topics.is_none_or(|new| it.excluded_topics == new);
+        self.await_visible(|| self.mirror(name).map(is_visible));
         Ok(())
     }
 
@@ -143,7 +167,7 @@ impl AdminClient {
         self.change_json_idempotent(Target::Any, API, &about(name, Action::Failover(topics)))
     }
 
-    /// Deletes local topics, so that the mirror copies them again.
+    /// Replaces local topics by empty copies.
     pub(crate) fn resync_mirror_topics(
         &self,
         name: &str,

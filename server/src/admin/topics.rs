@@ -425,9 +425,10 @@ impl AdminClient {
                     let result = check_resource(ApiKey::DeleteRecords, name, it.error_code, None);
                     let explain = |error: AdminError| match error.kind {
                         ErrorKind::Timeout => error.with_unknown_outcome(),
-                        ErrorKind::Invalid => {
-                            error.and("Only topics with delete in their cleanup.policy can be trimmed")
-                        }
+                        ErrorKind::Invalid => error.and(
+                            "A topic can be trimmed only if its cleanup.policy has delete, and if it does not follow \
+                             the source of a mirror",
+                        ),
                         _ => error,
                     };
                     (TopicPartition::new(name, it.partition_index), result.map_err(explain))

@@ -1,16 +1,15 @@
 //! The `corelog acl` subcommands.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser};
 use clap::{Args, Subcommand};
-use engine_metadata::metadata::acls::CLUSTER_NAME;
+use engine_metadata::metadata::acls::{CLUSTER_NAME, Defect, Host};
 use serde_json::json;
 
 use super::args::{ConfirmArgs, Family};
 use super::outcome::{Failure, Outcome, SUCCESS};
-use super::output::{DRY_RUN, count, list, table};
+use super::output::{DRY_RUN, count, list, note, table};
 use crate::admin::acls::{Acl, OPERATIONS};
 
 /// The subcommands of `corelog acl`.
@@ -70,14 +69,9 @@ pub struct Selection {
     /// ACLs that deny. They override the ACLs that allow
     #[arg(long)]
     deny: bool,
-    /// Only for clients at this IP address
-    #[arg(long, value_name = "IP", value_parser = host)]
+    /// Only for clients at this IP address, or in this range of addresses, such as 10.0.0.0/8
+    #[arg(long, value_name = "IP|RANGE")]
     host: Option<String>,
-}
-
-fn host(text: &str) -> Result<String, String> {
-    let is_valid = text == "*" || text.parse::<IpAddr>().is_ok();
-    is_valid.then(|| text.to_owned()).ok_or("expected an IP address or *".to_owned())
 }
 
 fn principal(user: &str) -> String {
@@ -113,6 +107,10 @@ impl Selection {
     }
 
     fn acls(&self, producer: bool, consumer: bool) -> Result<Vec<Acl>, String> {
+        // Other commands accept any host, so that an ACL without an effect can be found and deleted.
+        if self.host.as_deref().is_some_and(|host| matches!(Host::parse(host), Host::MalformedRange | Host::Other)) {
+            return Err("--host must be an IP address, a range such as 10.0.0.0/8, or *".to_owned());
+        }
         let mut acls = BTreeSet::new();
         for (resource_type, name, pattern) in self.resources() {
             let valid = Acl::operations_on(resource_type);
@@ -160,9 +158,9 @@ pub(super) fn run(Family { command, client }: Family<AclCommand>) -> Outcome {
     };
     match command {
         AclCommand::List(selection) => {
-            client.print(&matching(&selection)?, |acls| {
-                if acls.is_empty() { "No ACL matches.".to_owned() } else { render(acls) }
-            });
+            let acls = matching(&selection)?;
+            client.print(&acls, |acls| if acls.is_empty() { "No ACL matches.".to_owned() } else { render(acls) });
+            warn_of_defects(&acls);
         }
         AclCommand::Set { selection, producer, consumer, dry_run } => {
             let acls = selection.acls(producer, consumer).map_err(Failure::usage)?;
@@ -195,8 +193,18 @@ pub(super) fn run(Family { command, client }: Family<AclCommand>) -> Outcome {
     SUCCESS
 }
 
+/// Names each pair of a principal and a host that matches no client.
+fn warn_of_defects(acls: &[Acl]) {
+    let mut subjects = BTreeSet::new();
+    for Acl { principal, host, .. } in acls.iter().filter(|it| subjects.insert((&it.principal, &it.host))) {
+        if let Some(defect) = Defect::find(principal, host) {
+            note(&format!("Warning: the ACL for {principal:?} from {host:?} has no effect, because {defect}."));
+        }
+    }
+}
+
 /// Returns a table in which the ACLs that differ only in their operation share a row.
-fn render(acls: &[Acl]) -> String {
+pub(super) fn render(acls: &[Acl]) -> String {
     let mut rows = BTreeMap::<_, Vec<_>>::new();
     for it in acls {
         let key: [&str; 6] = [&it.principal, it.permission, it.resource_type, &it.name, it.pattern, &it.host];

@@ -10,9 +10,11 @@ use clap::{Args, Subcommand};
 use engine::node::claim_metadata;
 use engine_control::controller::operations::api::Goal;
 use engine_control::quorum::unsafe_recovery::{self, Survivor};
+use engine_metadata::metadata::acls::Host;
 use engine_runtime::io::Io;
 use engine_runtime::version::Version;
 use serde_json::json;
+use wire::protocol::ErrorCode;
 
 use super::args::{ClientArgs, ConfirmArgs, Family};
 use super::cluster_config::{self, ConfigCommand};
@@ -68,14 +70,14 @@ pub enum ClusterCommand {
     /// Give partitions their preferred leader, or bring offline partitions back with --unclean
     Elect(ElectArgs),
     /// Finish a rolling upgrade: enable the formats of the new release by raising the feature level corelog.version.
-    /// Afterwards, no node can be rolled back to a release without that level
+    /// Afterwards, no node can be rolled back to a release without that level. --dry-run checks that every node
+    /// supports the level. The command asks for a confirmation if stored ACLs would begin to allow access
     Upgrade {
         /// The new level [default: the highest that this release supports]
         #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(i16).range(1..))]
         to: Option<i16>,
-        /// Check that every node supports the level, but change nothing
-        #[arg(long)]
-        dry_run: bool,
+        #[command(flatten)]
+        confirm: ConfirmArgs,
         /// How to connect to the cluster.
         #[command(flatten)]
         client: ClientArgs,
@@ -149,7 +151,7 @@ pub(super) fn cluster(command: ClusterCommand) -> Outcome {
         ClusterCommand::Config(family) => return cluster_config::run(family),
         ClusterCommand::Features(args) => return features::run(args),
         ClusterCommand::Elect(args) => return elect::run(args),
-        ClusterCommand::Upgrade { client, to, dry_run } => upgrade(&client, to, dry_run),
+        ClusterCommand::Upgrade { client, to, confirm } => return upgrade(&client, to, confirm),
         ClusterCommand::AddController { node, address } => add_controller(&node, address.as_deref()),
         ClusterCommand::RemoveController(node) => remove_controller(&node),
         ClusterCommand::ReplaceDisk(node) => replace_disk(&node),
@@ -185,20 +187,37 @@ pub fn metadata(MetadataCommand::ForceStandalone { node, confirm }: MetadataComm
     run_with_io(async move |io| force_standalone(&io, &node, confirm).await)
 }
 
-fn upgrade(client: &ClientArgs, to: Option<i16>, dry_run: bool) -> Result<(), String> {
+fn upgrade(client: &ClientArgs, to: Option<i16>, confirm: ConfirmArgs) -> Outcome {
+    let dry_run = confirm.dry_run;
     let admin = client.connect()?;
     let Versions { finalized, max } = admin
         .versions(Target::Any)?
         .ok_or("The broker does not know the feature corelog.version, so it is not a Corelog broker")?;
     // This binary may be newer than the broker. The controller then names the nodes that are too old.
     let level = to.unwrap_or(max.max(Version::LATEST.level()));
+    let mut new_grants = Vec::new();
+    if finalized < Version::V2.level() && level >= Version::V2.level() {
+        new_grants = match admin.acls() {
+            Err(error) if error.code == Some(ErrorCode::SecurityDisabled) => Vec::new(),
+            acls => acls?,
+        };
+        new_grants.retain(|acl| acl.permission == "allow" && matches!(Host::parse(&acl.host), Host::Range(..)));
+    }
+    if !new_grants.is_empty() {
+        let title = "These ACLs for address ranges have had no effect, and allow access from corelog.version 2 on:";
+        client.say(&format!("{title}\n{}\n", super::acl::render(&new_grants)));
+        confirm.confirm("Upgrade the cluster, and allow this access?")?;
+    }
     admin.finalize_version(level, dry_run)?;
-    client.print(&json!({ "from": finalized, "to": level, "dry_run": dry_run }), |_| match () {
-        () if level == finalized => format!("The cluster is already at corelog.version {level}."),
-        () if dry_run => format!("The cluster can be upgraded from corelog.version {finalized} to {level}."),
-        () => format!("Upgraded the cluster from corelog.version {finalized} to {level}."),
-    });
-    Ok(())
+    client.print(
+        &json!({ "from": finalized, "to": level, "dry_run": dry_run, "new_grants": new_grants }),
+        |_| match () {
+            () if level == finalized => format!("The cluster is already at corelog.version {level}."),
+            () if dry_run => format!("The cluster can be upgraded from corelog.version {finalized} to {level}."),
+            () => format!("Upgraded the cluster from corelog.version {finalized} to {level}."),
+        },
+    );
+    SUCCESS
 }
 
 fn add_controller(node: &RunningNode, address: Option<&str>) -> Result<(), String> {

@@ -16,7 +16,7 @@ use serde_json::json;
 use self::replace::Replacement;
 use super::args::{ClientArgs, ConfirmArgs, Family, parse_timeout};
 use super::operations::Progress;
-use super::outcome::{Failure, Outcome, SUCCESS};
+use super::outcome::{Failure, Outcome, SUCCESS, health, with_period};
 use super::output::{DRY_RUN, count, duration, max_records, note, number, table};
 use crate::admin::clock::now;
 use crate::admin::values;
@@ -36,7 +36,8 @@ pub enum MirrorCommand {
     Create(CreateArgs),
     /// Show the state, the lag and the problems of mirrors
     ///
-    /// The exit status is 3 if a mirror has a problem or a stopped partition
+    /// The exit status is 3 if a mirror has a problem or a stopped partition, or if the source has records beyond a
+    /// cut, or cannot be asked for them
     Status {
         /// The mirror to show with its topics [default: all, without their topics]
         #[arg(value_name = "MIRROR")]
@@ -49,7 +50,8 @@ pub enum MirrorCommand {
     Alter(AlterArgs),
     /// Wait until the mirror has all records and group offsets that the source has now
     ///
-    /// To move a consumer group, stop it, run this command, and start the group on this cluster
+    /// To move a consumer group, stop it, run this command, and start the group on this cluster. The exit status is 3
+    /// if a topic has stopped or has no copy
     Sync {
         /// The mirror
         #[arg(value_name = "MIRROR")]
@@ -69,6 +71,8 @@ pub enum MirrorCommand {
     /// Corelog source. The promotion continues if this command ends
     Promote(takeover::PromoteArgs),
     /// Make the copies writable at once, without the source. Records that were not copied are lost
+    ///
+    /// With --dry-run, the exit status is 3 if a topic or a partition of the source has no copy
     Failover {
         #[command(flatten)]
         selection: Selection,
@@ -121,6 +125,9 @@ pub struct CreateArgs {
     /// Regular expression for the whole names of the topics to copy, such as '.*' or 'orders|billing-.*'
     #[arg(long, value_name = "REGEX")]
     topics: String,
+    /// Regular expression for the whole names of the topics to leave out, although they match --topics
+    #[arg(long, value_name = "REGEX")]
+    exclude_topics: Option<String>,
     /// Regular expression for the whole ids of the groups whose offsets to copy [default: none]
     #[arg(long, value_name = "REGEX")]
     groups: Option<String>,
@@ -130,7 +137,8 @@ pub struct CreateArgs {
     /// Limit on the copying of each broker, such as 200MiB/s [default: none]
     #[arg(long, value_name = "RATE", value_parser = values::rate)]
     rate: Option<u64>,
-    /// Test the connection to the source and count its topics, but change nothing
+    /// Count the source's topics, and try to read its configs, groups and ACLs, but change nothing. The exit status is 3
+    /// if a step fails
     #[arg(long)]
     dry_run: bool,
 }
@@ -144,6 +152,13 @@ pub struct AlterArgs {
     /// Regular expression for the whole names of the topics to add. The mirror keeps the topics that it has
     #[arg(long, value_name = "REGEX", group = "change")]
     topics: Option<String>,
+    /// Regular expression for the whole names of the topics not to add. Group offsets no longer wait for such a topic
+    /// if it has stopped or has no copy
+    #[arg(long, value_name = "REGEX", group = "change")]
+    exclude_topics: Option<String>,
+    /// Remove --exclude-topics
+    #[arg(long, group = "change", conflicts_with = "exclude_topics")]
+    no_exclude_topics: bool,
     /// Regular expression for the whole ids of the groups whose offsets to copy
     #[arg(long, value_name = "REGEX", group = "change")]
     groups: Option<String>,
@@ -262,14 +277,16 @@ pub(super) fn run(Family { command, client }: Family<MirrorCommand>) -> Outcome 
     }
 }
 
-fn create(client: &ClientArgs, CreateArgs { name, topics, groups, acls, rate, dry_run }: CreateArgs) -> Outcome {
+fn create(client: &ClientArgs, args: CreateArgs) -> Outcome {
+    let CreateArgs { name, topics, exclude_topics, groups, acls, rate, dry_run } = args;
+    let excluded = exclude_topics.unwrap_or_default();
     let settings = MirrorSettings { topics, groups, copies_acls: acls, rate, is_paused: false };
     let admin = client.connect()?;
     if dry_run && admin.mirrors()?.iter().any(|mirror| mirror.name == name) {
         return Err(format!("The mirror {name} exists. Change it with `corelog mirror alter`").into());
     }
-    let found = admin.create_mirror(&name, &settings, dry_run)?;
-    let Created { source_cluster_id, topics, partitions, conflicts, conflicting_topics } = &found;
+    let found = admin.create_mirror(&name, &settings, &excluded, dry_run)?;
+    let Created { source_cluster_id, topics, partitions, conflicts, conflicting_topics, problems } = &found;
     if dry_run && *source_cluster_id == admin.cluster()?.cluster_id {
         let remedy = format!("Check bootstrap.servers in {name}.properties");
         return Err(format!("The source has the id of this cluster, {source_cluster_id}. {remedy}").into());
@@ -282,13 +299,17 @@ fn create(client: &ClientArgs, CreateArgs { name, topics, groups, acls, rate, dr
     }
     if *conflicts > 0 {
         note(&format!(
-            "Warning: the mirror ignores {} that this cluster has too: {}. Delete the topics here, or set \
-             read.only=true on them and use `corelog mirror attach` or `resync`.",
+            "Warning: the mirror ignores {} that this cluster has too: {}. Delete the topics here, add them to \
+             --exclude-topics, or set read.only=true on them and use `corelog mirror attach` or `resync`. Until then, no \
+             group offsets are copied.",
             count(conflicts, "topic"),
             some_of(conflicting_topics, *conflicts)
         ));
     }
-    client.print(&json!({ "dry_run": dry_run, "name": name, "settings": settings, "source": found }), |_| {
+    problems.iter().for_each(|problem| note(&format!("Problem: {}", with_period(problem))));
+    let report =
+        json!({ "dry_run": dry_run, "name": name, "settings": settings, "excluded_topics": excluded, "source": found });
+    client.print(&report, |_| {
         let ending = match dry_run {
             true => DRY_RUN.to_owned(),
             false => format!("Created mirror {name}. Follow it with `corelog mirror status {name}`."),
@@ -297,10 +318,10 @@ fn create(client: &ClientArgs, CreateArgs { name, topics, groups, acls, rate, dr
             "The source, cluster {source_cluster_id}, has {} with {}.\n{}\n{ending}",
             count(topics, "matching topic"),
             count(partitions, "partition"),
-            status::describe_settings(&settings)
+            status::describe_settings(&settings, &excluded)
         )
     });
-    SUCCESS
+    health(!dry_run || problems.is_empty())
 }
 
 fn alter(client: &ClientArgs, args: AlterArgs) -> Outcome {
@@ -315,26 +336,38 @@ fn alter(client: &ClientArgs, args: AlterArgs) -> Outcome {
         rate: args.rate.or(before.rate).filter(|_| !args.no_rate),
         is_paused: (before.is_paused || args.pause) && !args.resume,
     };
-    for (flag, pattern) in [("--topics", Some(&after.topics)), ("--groups", after.groups.as_ref())] {
+    let new_excluded = args.exclude_topics.or(args.no_exclude_topics.then(String::new));
+    admin.check_exclusion(new_excluded.as_deref().unwrap_or_default())?;
+    let excluded = new_excluded.as_ref().unwrap_or(&status.excluded_topics);
+    for (flag, pattern) in
+        [("--topics", Some(&after.topics)), ("--exclude-topics", Some(excluded)), ("--groups", after.groups.as_ref())]
+    {
         if let Some(Err(reason)) = pattern.map(|pattern| Pattern::compile(pattern)) {
             return Err(Failure::usage(format!("{flag} is not a valid regular expression: {reason}")));
         }
     }
     if !args.dry_run {
-        admin.alter_mirror(name, before, &after, args.resume)?;
+        admin.alter_mirror(name, before, &after, new_excluded.as_deref(), args.resume)?;
     }
-    client.print(&json!({ "dry_run": args.dry_run, "name": name, "settings": after }), |_| {
-        let mut lines = vec![status::describe_settings(&after)];
-        if after.is_paused {
-            lines.push("The mirror is paused. The source's retention can delete records that are not copied.".into());
-        }
-        if args.resume && status.partitions.stopped > 0 {
-            lines
-                .push(format!("The checks of {} are repeated.", count(status.partitions.stopped, "stopped partition")));
-        }
-        lines.push(if args.dry_run { DRY_RUN.to_owned() } else { format!("Changed mirror {name}.") });
-        lines.join("\n")
-    });
+    client.print(
+        &json!({ "dry_run": args.dry_run, "name": name, "settings": after, "excluded_topics": excluded }),
+        |_| {
+            let mut lines = vec![status::describe_settings(&after, excluded)];
+            if after.is_paused {
+                lines.push(
+                    "The mirror is paused. The source's retention can delete records that are not copied.".into(),
+                );
+            }
+            if args.resume && status.partitions.stopped > 0 {
+                lines.push(format!(
+                    "The checks of {} are repeated.",
+                    count(status.partitions.stopped, "stopped partition")
+                ));
+            }
+            lines.push(if args.dry_run { DRY_RUN.to_owned() } else { format!("Changed mirror {name}.") });
+            lines.join("\n")
+        },
+    );
     SUCCESS
 }
 
@@ -350,6 +383,13 @@ fn sync(client: &ClientArgs, name: &str, timeout: Duration) -> Outcome {
     let mut last_earlier_round = None;
     while last_earlier_round.is_none_or(|round| status.completed_round <= round) {
         let obstacles = obstacles(&status);
+        // The obstacle is current if a round has begun and ended since this command began.
+        let is_current = last_earlier_round.is_some_and(|(term, number)| status.round > (term, number + 1));
+        if let Some(clause) = status.obstacle.as_ref().filter(|_| is_current) {
+            let failure = format!("The mirror {name} cannot catch up: {}", with_period(clause));
+            let others = obstacles.iter().flat_map(|it| it.lines()).filter(|line| !line.contains(clause.as_str()));
+            return Err(Failure::unfinished(true, Vec::from_iter([&*failure].into_iter().chain(others)).join("\n")));
+        }
         if now() >= deadline {
             let failure = format!(
                 "The mirror {name} has not caught up within {}: {}. Run the command again, or raise --timeout.",
@@ -381,7 +421,7 @@ fn sync(client: &ClientArgs, name: &str, timeout: Duration) -> Outcome {
             true => format!("The topics of mirror {name} are writable, so it copies no more records. {groups}"),
             false => format!("The mirror {name} has the records that the source had when this command began. {groups}"),
         };
-        let notes = [status::describe_groups_in_use(status), obstacles(status), status::describe_ignored(status)];
+        let notes = [status::describe_groups_in_use(status), status::describe_share_groups(status), obstacles(status)];
         Vec::from_iter([summary].into_iter().chain(notes.into_iter().flatten())).join("\n")
     });
     SUCCESS
@@ -402,7 +442,7 @@ fn obstacles(status: &MirrorStatus) -> Option<String> {
 
 fn delete(client: &ClientArgs, name: &str, deletes_topics: bool, confirm: ConfirmArgs) -> Outcome {
     let admin = client.connect()?;
-    let mut copies = admin.mirror_topics(name)?;
+    let (mirror, mut copies) = admin.mirror_with_topics(name)?;
     copies.retain(is_copy);
     let names = Vec::from_iter(copies.iter().map(|topic| topic.name.as_str()));
     let mut proceeds = !confirm.dry_run;
@@ -422,8 +462,10 @@ fn delete(client: &ClientArgs, name: &str, deletes_topics: bool, confirm: Confir
             [it.name.clone(), number(it.partitions.len()), status::topic_state(it).to_owned(), max_records(offsets(it))]
         };
         client.say(&short_table(["TOPIC", "PARTITIONS", "STATE", "DELETES"], copies.iter().map(row)));
-        if copies.iter().any(|topic| has_state(topic, State::Stopped)) {
+        if copies.iter().any(|topic| has_state(topic, State::Stopped)) || mirror.is_source_damaged {
             client.say("Warning: a stopped partition may have records that the source no longer has.");
+        } else if mirror.lag_offsets.is_none() {
+            client.say("Warning: the source has not confirmed that it still has these records.");
         }
         let records = max_records(copies.iter().map(offsets).sum());
         proceeds =

@@ -15,9 +15,10 @@ use engine_metadata::metadata::mirrors::{
 };
 use engine_metadata::metadata::partitions::PartitionState;
 use engine_metadata::metadata::remote::{MAX_SAVED_PRODUCER_ID, RESTORE_PRODUCER_ID_GAP};
-use engine_metadata::metadata::{MetadataRecord, random_id};
+use engine_metadata::metadata::{MetadataImage, MetadataRecord, features, random_id};
 use engine_runtime::ids::PartitionId;
 use engine_runtime::link::field::{fields, variants};
+use engine_runtime::version::Version;
 pub use topics::SourceTopic;
 use wire::protocol::{ApiError, ErrorCode, Uuid};
 
@@ -46,11 +47,28 @@ fields!(Term { mirror_id, number });
 /// [`MirrorChange::Topics`], and otherwise with one result.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MirrorChange {
-    /// Creates the mirror. Holds its settings, the source's cluster id, and the time in milliseconds.
-    Create(MirrorSettings, String, i64),
-    /// Replaces the first settings by the second, unless they have changed meanwhile. With the flag, the stopped
-    /// partitions repeat their checks.
-    Alter(MirrorSettings, MirrorSettings, bool),
+    /// Creates the mirror.
+    Create {
+        /// Its settings.
+        settings: MirrorSettings,
+        /// The source's cluster id.
+        source_cluster_id: String,
+        /// The time, in milliseconds since the Unix epoch.
+        now_ms: i64,
+        /// See [`mirrors::Mirrors::exclude_pattern`].
+        excluded_topics: String,
+    },
+    /// Replaces the settings.
+    Alter {
+        /// The request fails if the mirror has other settings meanwhile.
+        before: MirrorSettings,
+        /// The new settings.
+        after: MirrorSettings,
+        /// If true, the stopped partitions repeat their checks.
+        retries: bool,
+        /// The new [`mirrors::Mirrors::exclude_pattern`], or `None` to keep it.
+        excluded_topics: Option<String>,
+    },
     /// Deletes the mirror. With the flag, also deletes the topics that it still copies.
     Delete(bool),
     /// Begins the promotion of these topics, or of the whole mirror (M19). The flag requires a fenced source.
@@ -59,8 +77,13 @@ pub enum MirrorChange {
     CancelPromotion,
     /// Seals these topics, or the whole mirror, without the source (M20). Holds the time in milliseconds.
     Failover(Option<BTreeSet<Uuid>>, i64),
-    /// Deletes mirrored or read-only topics, which the next round creates again (M11).
-    Resync(BTreeSet<Uuid>),
+    /// Replaces mirrored or read-only topics by empty copies (M11).
+    Resync {
+        /// The ids of the topics.
+        topics: BTreeSet<Uuid>,
+        /// The topics on the source. Version 0.1.0 sends none, and the next round then creates the copies.
+        sources: Vec<SourceTopic>,
+    },
     /// Makes the read-only topic with this id follow its source. Holds [`Position::attachment`] for each partition,
     /// and the time at which the source was sealed, in milliseconds since the Unix epoch (M21).
     Attach(Uuid, SourceTopic, (Vec<(i64, i32)>, i64)),
@@ -75,13 +98,13 @@ pub enum MirrorChange {
     Seal(Term, BTreeMap<Uuid, i64>, i64),
 }
 variants!(MirrorChange {
-    1 => Create(settings, source_cluster_id, now_ms),
-    2 => Alter(before, after, retries),
+    1 => Create { settings, source_cluster_id, now_ms, #[since(V2)] excluded_topics },
+    2 => Alter { before, after, retries, #[since(V2)] excluded_topics },
     3 => Delete(deletes_topics),
     4 => Promote(topics, needs_fence),
     5 => CancelPromotion,
     6 => Failover(topics, now_ms),
-    7 => Resync(topics),
+    7 => Resync { topics, #[since(V2)] sources },
     8 => Attach(topic_id, topic, cuts),
     9 => Claim(term),
     10 => Topics(term, topics),
@@ -119,15 +142,17 @@ async fn apply(context: &mut Context<'_>, name: &str, change: &MirrorChange, res
     };
     context.yield_budget.spend(image.mirrors.topics.size()).await;
     match change {
-        MirrorChange::Create(settings, source_cluster_id, now_ms) => {
+        MirrorChange::Create { settings, source_cluster_id, now_ms, excluded_topics } => {
             create(context, name, settings, source_cluster_id, *now_ms)?;
+            set_exclude_pattern(context, name, excluded_topics)?;
         }
-        MirrorChange::Alter(before, after, retries) => {
+        MirrorChange::Alter { before, after, retries, excluded_topics } => {
             let mirror = find()?;
             if mirror.settings != *before && mirror.settings != *after {
                 return Err(invalid("The mirror has changed meanwhile; run the command again."));
             }
             store(context, name, Mirror { settings: after.clone(), ..mirror.clone() });
+            excluded_topics.iter().try_for_each(|pattern| set_exclude_pattern(context, name, pattern))?;
             if *retries {
                 clear_stops(context, name);
             }
@@ -160,7 +185,7 @@ async fn apply(context: &mut Context<'_>, name: &str, change: &MirrorChange, res
                 seal(context, id, topic, true, *now_ms).await;
             }
         }
-        MirrorChange::Resync(ids) => resync(context, name, find()?, ids).await?,
+        MirrorChange::Resync { topics, sources } => resync(context, name, find()?, topics, sources).await?,
         MirrorChange::Attach(id, topic, cuts) => {
             find()?;
             topics::attach(context, name, *id, topic, cuts)?;
@@ -190,6 +215,26 @@ fn store(context: &mut Context<'_>, name: &str, mirror: Mirror) {
     if context.image.mirrors.all.get(name) != Some(&mirror) {
         context.records.push(MetadataRecord::Mirror { name: name.to_owned(), mirror: Some(Box::new(mirror)) });
     }
+}
+
+/// Checks that a cluster can store the `--exclude-topics` `pattern`.
+///
+/// # Errors
+/// UNSUPPORTED_VERSION below level 2, at which a node of version 0.1.0 may run the rounds.
+pub fn check_exclude_pattern(image: &MetadataImage, pattern: &str) -> Result<(), ApiError> {
+    if pattern.is_empty() || features::version(image) >= Version::V2 {
+        return Ok(());
+    }
+    let reason = "--exclude-topics needs corelog.version 2. Run `corelog cluster upgrade`, or narrow --topics.";
+    Err(ApiError::new(ErrorCode::UnsupportedVersion, reason))
+}
+
+fn set_exclude_pattern(context: &mut Context<'_>, name: &str, pattern: &str) -> Outcome {
+    check_exclude_pattern(context.image, pattern)?;
+    if context.image.mirrors.exclude_pattern(name) != pattern {
+        context.records.push(MetadataRecord::MirrorExcludePattern { name: name.to_owned(), pattern: pattern.into() });
+    }
+    Ok(())
 }
 
 fn set_phase(context: &mut Context<'_>, topic_id: Uuid, topic: &MirroredTopic, phase: Phase) {
@@ -295,11 +340,18 @@ async fn delete(context: &mut Context<'_>, name: &str, deletes_topics: bool) -> 
     }
     let excluded = image.mirrors.exclusions.iter().filter(|(_, owner)| *owner == name);
     context.records.extend(excluded.map(|(topic, _)| end_exclusion(topic)));
+    set_exclude_pattern(context, name, "")?;
     context.records.push(MetadataRecord::Mirror { name: name.to_owned(), mirror: None });
     delete_topics(context, copies.into_iter()).await
 }
 
-async fn resync(context: &mut Context<'_>, name: &str, mirror: &Mirror, ids: &BTreeSet<Uuid>) -> Outcome {
+async fn resync(
+    context: &mut Context<'_>,
+    name: &str,
+    mirror: &Mirror,
+    ids: &BTreeSet<Uuid>,
+    sources: &[SourceTopic],
+) -> Outcome {
     let image = context.image;
     if mirror.is_final {
         return Err(invalid("The mirror adds no topics any more. If a promotion is waiting, cancel it first."));
@@ -322,7 +374,7 @@ async fn resync(context: &mut Context<'_>, name: &str, mirror: &Mirror, ids: &BT
     let was_own = |id| image.mirrors.topics.get(id).is_some_and(|it| it.mirror.as_deref() == Some(name));
     let excluded = topics.iter().filter(|topic| was_own(&topic.id) || image.mirrors.excludes(name, &topic.name));
     context.records.extend(excluded.map(|topic| end_exclusion(&topic.name)));
-    Ok(())
+    topics::replace(context, name, &topics, sources)
 }
 
 /// Returns the record that begins the leader epoch `leader_epoch` of a partition, with the same leader.

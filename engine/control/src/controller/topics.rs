@@ -67,6 +67,11 @@ impl PartitionBudget {
         PartitionBudget { in_request: MAX_PARTITIONS_PER_REQUEST, in_memory, controller_id }
     }
 
+    /// Adds the memory of `partitions` that the request has deleted.
+    pub(super) fn release(&mut self, partitions: usize) {
+        self.in_memory += partitions;
+    }
+
     /// Deducts the new `partitions` of `topic` from the number that the request may still create. Fails with
     /// POLICY_VIOLATION if too few remain.
     fn reserve(&mut self, context: &mut Context<'_>, topic: &str, partitions: usize) -> Result<(), ApiError> {
@@ -163,6 +168,17 @@ pub(super) fn create_one(
     budget: &mut PartitionBudget,
 ) -> Result<NewTopicState, ApiError> {
     check_name_is_free(context, &topic.name)?;
+    create_with_free_name(context, topic, id, validate_only, budget)
+}
+
+/// Like [`create_one`], for a name that no topic has once the records so far are applied.
+pub(super) fn create_with_free_name(
+    context: &mut Context<'_>,
+    topic: &NewTopic,
+    id: Option<Uuid>,
+    validate_only: bool,
+    budget: &mut PartitionBudget,
+) -> Result<NewTopicState, ApiError> {
     let settings = settings(&topic.configs)?;
     // A restored topic has worked with its configs, although a default may have changed since they were validated.
     match id {

@@ -296,6 +296,16 @@ impl Offsets {
         })
     }
 
+    /// Returns the time of the group's last commit that is not a mirror's, in milliseconds since the Unix epoch. It is
+    /// `i64::MAX` while a transaction has offsets of the group.
+    pub(crate) fn last_own_commit_ms(&self, group: &str) -> Option<i64> {
+        if self.pending.groups.contains_key(group) {
+            return Some(i64::MAX);
+        }
+        let stored = self.committed.groups.get(group)?.values().flat_map(|partitions| partitions.values());
+        stored.filter(|it| it.committed.mirror_version.is_none()).map(|it| it.committed.commit_timestamp).max()
+    }
+
     /// Returns the first id within `from` of a group that has committed offsets.
     pub(crate) fn first_group(&self, from: Bound<&str>) -> Option<&str> {
         self.committed.groups.range::<str, _>((from, Bound::Unbounded)).next().map(|(group, _)| &**group)

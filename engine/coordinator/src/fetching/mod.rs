@@ -31,7 +31,7 @@ use engine_runtime::stats::CoreStats;
 use engine_runtime::stats::limits::Limit;
 pub use partitions::{
     FetchEntry, FetchParams, FetchPartitions, FetchResultSummary, Observation, PartitionKey, PartitionOffsets,
-    ReadMode, Requested, TopicKey,
+    Placeholders, ReadMode, Requested, TopicKey,
 };
 use watch::Slot;
 use wire::protocol::ErrorCode;

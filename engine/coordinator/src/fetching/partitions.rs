@@ -72,6 +72,20 @@ pub struct ReadMode {
     pub read_committed: bool,
     /// True if a follower may serve the reads (KIP-392).
     pub allow_follower: bool,
+    /// How the client gets the offsets that have no record for it.
+    pub placeholders: Placeholders,
+}
+
+/// How a reader gets the batches that only take offsets: reset markers, and batches without records (mirroring M17).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Placeholders {
+    /// As they are stored.
+    #[default]
+    Stored,
+    /// A filler takes the place of each reset marker.
+    Fillers,
+    /// They are left out. If no record follows them, the log seems to end at the reader's offset.
+    Omitted,
 }
 
 /// A partition's offsets, as a Fetch response reports them.

@@ -3,11 +3,15 @@
 //! An ACL binds a rule (principal, host, operation, permission) to a resource pattern. [`Acls::authorize`] considers
 //! exactly the stored ACLs. Super users and the default for resources without ACLs are left to the authorizer.
 
+mod host;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use engine_runtime::link::field::{fields, sent_as, variants};
+pub use host::Host;
 
 use super::Map;
 use super::quotas::address;
@@ -160,6 +164,44 @@ pub struct AclBinding {
 }
 fields!(AclBinding { resource, rule });
 
+/// The reason why an ACL applies to no client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Defect {
+    /// Version 0.1.0 has accepted such a host.
+    #[error("its host is not a valid address range")]
+    MalformedRange,
+    /// Another broker may assign such principals, for example roles.
+    #[error("every client has a principal of the type User")]
+    PrincipalType,
+    /// Kafka stores such a host too, and never matches it.
+    #[error("its host is not an IP address, an address range or *")]
+    NotAnAddress,
+}
+
+impl Defect {
+    /// Returns the defect of an ACL with this principal and host, if it has one.
+    pub fn find(principal: &str, host: &str) -> Option<Defect> {
+        match Host::parse(host) {
+            Host::MalformedRange => Some(Defect::MalformedRange),
+            _ if !principal.starts_with("User:") => Some(Defect::PrincipalType),
+            Host::Other => Some(Defect::NotAnAddress),
+            _ => None,
+        }
+    }
+}
+
+impl std::fmt::Display for AclBinding {
+    /// Shortens long names, and replaces control characters.
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let ResourcePattern { kind, pattern, name } = &self.resource;
+        let AclRule { principal, host, operation, permission } = &self.rule;
+        let suffix = if *pattern == PatternType::Prefixed { "*" } else { "" };
+        let text =
+            format!("{permission:?} {operation:?} to {principal:.60} from {host:.50} on {kind:?} {name:.60}{suffix}");
+        out.write_str(&text.replace(char::is_control, " "))
+    }
+}
+
 /// How an ACL filter selects resource patterns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PatternFilter {
@@ -254,16 +296,41 @@ pub struct Subject<'a> {
 }
 
 /// The rules of one resource type and pattern type, by pattern name.
-type RulesByName = Map<String, Arc<BTreeSet<AclRule>>>;
+type RulesByName = Map<String, Arc<Rules>>;
+/// The rules of one resource pattern, each with its parsed host.
+type Rules = BTreeMap<AclRule, Host>;
+
+/// A [`Subject`] in the form that rules are matched against.
+#[derive(Clone, Copy)]
+struct Client<'a> {
+    subject: Subject<'a>,
+    address: Option<IpAddr>,
+    ranges_allow: bool,
+}
+
+impl Client<'_> {
+    fn is_subject_of(self, rule: &AclRule, host: Host) -> bool {
+        let is_principal = rule.principal == self.subject.principal || rule.principal == ANY_USER;
+        let is_in_force = self.ranges_allow || rule.permission == Permission::Deny || !matches!(host, Host::Range(..));
+        is_principal && is_in_force && (host.matches(self.address, rule.permission) || rule.host == self.subject.host)
+    }
+}
 
 /// All ACLs, indexed by resource pattern. Clones share the rules.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Acls {
     patterns: BTreeMap<(ResourceType, PatternType), RulesByName>,
     count: usize,
+    /// True from level 2 of `corelog.version` on. Version 0.1.0 stores an Allow for a range without enforcing it, and
+    /// the upgrade of one node must not grant access.
+    pub(super) ranges_allow: bool,
 }
 
 impl Acls {
+    fn client<'a>(&self, subject: Subject<'a>) -> Client<'a> {
+        Client { subject, address: address(subject.host), ranges_allow: self.ranges_allow }
+    }
+
     /// Returns the number of ACLs.
     pub fn len(&self) -> usize {
         self.count
@@ -287,7 +354,7 @@ impl Acls {
             let all = filter.exact_name().is_none().then(|| names.iter()).into_iter().flatten();
             let named = one.into_iter().chain(all).filter(move |(name, _)| filter.matches_name(pattern, name));
             named.flat_map(move |(name, rules)| {
-                let matched = rules.iter().filter(|rule| filter.matches_rule(rule));
+                let matched = rules.keys().filter(|rule| filter.matches_rule(rule));
                 let resource = move || ResourcePattern { kind, pattern, name: name.clone() };
                 matched.map(move |rule| AclBinding { resource: resource(), rule: rule.clone() })
             })
@@ -298,7 +365,7 @@ impl Acls {
     pub fn contains(&self, binding: &AclBinding) -> bool {
         let resource = &binding.resource;
         let names = self.patterns.get(&(resource.kind, resource.pattern));
-        names.and_then(|names| names.get(&resource.name)).is_some_and(|rules| rules.contains(&binding.rule))
+        names.and_then(|names| names.get(&resource.name)).is_some_and(|rules| rules.contains_key(&binding.rule))
     }
 
     /// Adds an ACL. Does nothing if it already exists.
@@ -312,7 +379,8 @@ impl Acls {
         let rules = names
             .get_mut(&resource.name)
             .expect("the resource is missing from the ACL index right after it was inserted");
-        self.count += usize::from(Arc::make_mut(rules).insert(binding.rule.clone()));
+        self.count +=
+            usize::from(Arc::make_mut(rules).insert(binding.rule.clone(), Host::parse(&binding.rule.host)).is_none());
     }
 
     /// Removes an ACL if it exists.
@@ -320,7 +388,7 @@ impl Acls {
         let resource = &binding.resource;
         let Some(names) = self.patterns.get_mut(&(resource.kind, resource.pattern)) else { return };
         let Some(rules) = names.get_mut(&resource.name) else { return };
-        self.count -= usize::from(Arc::make_mut(rules).remove(&binding.rule));
+        self.count -= usize::from(Arc::make_mut(rules).remove(&binding.rule).is_some());
         if rules.is_empty() {
             names.remove_mut(&resource.name);
         }
@@ -328,9 +396,10 @@ impl Acls {
 
     /// Evaluates whether `subject` may perform `operation` on the named resource.
     pub fn authorize(&self, subject: Subject<'_>, kind: ResourceType, name: &str, operation: Operation) -> Decision {
+        let client = self.client(subject);
         let mut decision = Decision::NoAcl;
         for rules in self.rules_for_resource(kind, name) {
-            decision = match (decision, evaluate(rules, subject, operation)) {
+            decision = match (decision, evaluate(rules, client, operation)) {
                 (_, Some(Permission::Deny)) => return Decision::Denied,
                 (_, Some(Permission::Allow)) => Decision::Allowed,
                 (Decision::NoAcl, None) => Decision::NoRule,
@@ -344,7 +413,7 @@ impl Acls {
     }
 
     /// Returns the rule sets of all patterns that match the resource.
-    fn rules_for_resource(&self, kind: ResourceType, name: &str) -> impl Iterator<Item = &BTreeSet<AclRule>> {
+    fn rules_for_resource(&self, kind: ResourceType, name: &str) -> impl Iterator<Item = &Rules> {
         let literal = self.patterns.get(&(kind, PatternType::Literal));
         let exact = literal.and_then(|names| names.get(name));
         let wildcard = literal.and_then(|names| names.get(WILDCARD)).filter(|_| name != WILDCARD);
@@ -356,9 +425,10 @@ impl Acls {
     /// Returns true if `subject` may perform `operation` on at least one resource of the type, that is, if some allow
     /// pattern is not covered by a deny pattern (Kafka's `Authorizer.authorizeByResourceType`).
     pub fn allows_on_any(&self, subject: Subject<'_>, kind: ResourceType, operation: Operation) -> bool {
-        let applies = |rule: &AclRule, permission| {
+        let client = self.client(subject);
+        let applies = |(rule, host): (&AclRule, &Host), permission| {
             rule.permission == permission
-                && is_subject(rule, subject)
+                && client.is_subject_of(rule, *host)
                 && (rule.operation == Operation::All || rule.operation == operation)
         };
         let patterns = |pattern, permission| {
@@ -410,35 +480,25 @@ fn common_prefix<'a>(other: &str, name: &'a str) -> &'a str {
 }
 
 /// Evaluates one pattern's rules. Deny takes precedence; `None` means that no rule matches.
-fn evaluate(rules: &BTreeSet<AclRule>, subject: Subject<'_>, operation: Operation) -> Option<Permission> {
-    let applies = |rule: &&AclRule| is_subject(rule, subject) && covers(rule, operation);
+fn evaluate(rules: &Rules, client: Client<'_>, operation: Operation) -> Option<Permission> {
+    let permission = |(rule, host): (&AclRule, &Host)| {
+        (covers(rule, operation) && client.is_subject_of(rule, *host)).then_some(rule.permission)
+    };
     if rules.len() <= MAX_LINEAR_SCAN_RULES {
-        return rules.iter().filter(applies).map(|rule| rule.permission).min();
+        return rules.iter().filter_map(permission).min();
     }
-    let of_subject = rules_of(rules, subject.principal).chain(rules_of(rules, ANY_USER));
-    of_subject.filter(applies).map(|rule| rule.permission).min()
+    rules_of(rules, client.subject.principal).chain(rules_of(rules, ANY_USER)).filter_map(permission).min()
 }
 
 /// Returns the ACL rules for `principal`. `rules` is sorted by principal, so a range lookup finds them.
-fn rules_of<'r>(rules: &'r BTreeSet<AclRule>, principal: &'r str) -> impl Iterator<Item = &'r AclRule> {
+fn rules_of<'r>(rules: &'r Rules, principal: &'r str) -> impl Iterator<Item = (&'r AclRule, &'r Host)> {
     let first = AclRule {
         principal: principal.to_owned(),
         host: String::new(),
         operation: Operation::All,
         permission: Permission::Deny,
     };
-    rules.range(first..).take_while(move |rule| rule.principal == principal)
-}
-
-fn is_subject(rule: &AclRule, subject: Subject<'_>) -> bool {
-    let is_principal = rule.principal == subject.principal || rule.principal == ANY_USER;
-    is_principal && (rule.host == WILDCARD || rule.host == subject.host || is_same_address(&rule.host, subject.host))
-}
-
-/// Returns true if `host` is the client's address in another notation. For example, Kafka writes `::1` as
-/// `0:0:0:0:0:0:0:1`.
-fn is_same_address(host: &str, client: &str) -> bool {
-    host.contains(':') && address(host).is_some_and(|named| Some(named) == address(client))
+    rules.range(first..).take_while(move |(rule, _)| rule.principal == principal)
 }
 
 /// Returns true if the rule applies to `operation`. Allowing Read, Write, Delete or Alter implies Describe, and
@@ -504,6 +564,23 @@ mod tests {
             let decision = set(&[rule]).authorize(subject, ResourceType::Topic, "t", Operation::Read);
             assert_eq!(decision == Decision::Denied, is_denied, "{host}");
         }
+    }
+
+    #[test]
+    fn a_range_denies_at_once_and_allows_from_level_2() {
+        let rule = |host, permission| acl(PatternType::Literal, "t", ANY_USER, host, Operation::Read, permission);
+        let decide = |bindings: &[AclBinding], ranges_allow| {
+            let acls = Acls { ranges_allow, ..set(bindings) };
+            let decision = acls.authorize(ANONYMOUS, ResourceType::Topic, "t", Operation::Read);
+            let is_allowed = acls.allows_on_any(ANONYMOUS, ResourceType::Topic, Operation::Read);
+            assert_eq!(is_allowed, decision == Decision::Allowed);
+            decision
+        };
+        let narrow_allow = rule("10.0.0.1/32", Permission::Allow);
+        assert_eq!(decide(std::slice::from_ref(&narrow_allow), false), Decision::NoRule);
+        assert_eq!(decide(&[narrow_allow.clone(), rule("10.0.0.0/33", Permission::Deny)], true), Decision::Allowed);
+        let all = [narrow_allow, rule("*", Permission::Allow), rule("10.0.0.0/8", Permission::Deny)];
+        assert_eq!([decide(&all, false), decide(&all, true)], [Decision::Denied; 2]);
     }
 
     #[test]

@@ -348,6 +348,7 @@ impl MetadataImage {
             | MetadataRecord::MirrorPosition { .. }
             | MetadataRecord::MirrorSeal { .. }
             | MetadataRecord::MirrorExclusion { .. }
+            | MetadataRecord::MirrorExcludePattern { .. }
             | MetadataRecord::ScramSecret(_)
             | MetadataRecord::Cluster { .. }
             | MetadataRecord::ChosenClusterId { .. }
@@ -464,6 +465,7 @@ impl MetadataImage {
             }
             MetadataRecord::MirrorSeal { id, seal: None } => drop(self.mirrors.seals.remove_mut(id)),
             MetadataRecord::MirrorExclusion { topic, mirror } => self.mirrors.set_exclusion(topic, mirror.as_deref()),
+            MetadataRecord::MirrorExcludePattern { name, pattern } => self.mirrors.set_exclude_pattern(name, pattern),
             MetadataRecord::MirroredAcl { binding, mirror: Some(name) } => {
                 self.mirrors.acls.insert_mut(binding.clone(), name.clone());
             }
@@ -494,6 +496,7 @@ impl MetadataImage {
             MetadataRecord::DelegationToken { id, token: None } => drop(self.tokens.remove_mut(id)),
             MetadataRecord::Feature { name, level } => {
                 self.features.insert(name.clone(), *level);
+                self.acls.ranges_allow = super::features::version(self) >= engine_runtime::version::Version::V2;
             }
             MetadataRecord::ResourceConfig { kind, resource, name, value } => {
                 self.set_resource_config(*kind, resource, name, value.as_deref())?;
@@ -800,6 +803,7 @@ impl MetadataDelta {
             | MetadataRecord::MirrorPosition { .. }
             | MetadataRecord::MirroredAcl { .. }
             | MetadataRecord::MirrorExclusion { .. }
+            | MetadataRecord::MirrorExcludePattern { .. }
             | MetadataRecord::ResourceConfig { kind: ResourceKind::ClientMetrics, .. } => {}
         }
     }

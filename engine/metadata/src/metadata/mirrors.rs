@@ -1,4 +1,4 @@
-//! The metadata of mirrors, which copy topics from another cluster. The rules M1 to M24 are in
+//! The metadata of mirrors, which copy topics from another cluster. The rules M1 to M28 are in
 //! `engine/docs/mirroring.md`.
 //!
 //! Invariants: the metadata has neither the address of a source nor a secret (M1). A partition that has a [`Seal`]
@@ -156,7 +156,8 @@ pub struct Position {
     pub empty_epoch: Option<i32>,
     /// The number of offsets that the source deleted before they were copied (M7).
     pub skipped_offsets: u64,
-    /// The offset up to which `skipped_offsets` counts.
+    /// The offset up to which `skipped_offsets` counts. The copy is not expected to have records below it, which also
+    /// holds for those that were deleted before an attachment.
     pub skipped_end: i64,
     /// For an attached partition that has copied nothing yet, the source's cut, and the last leader epoch that the
     /// source has copied from this log. The log must exceed neither (M21).
@@ -257,6 +258,8 @@ pub struct Mirrors {
     pub acls: Map<AclBinding, String>,
     /// The names of the topics that were deleted after their sealing, each with the mirror that had copied it (M13).
     pub exclusions: Map<String, String>,
+    /// The value of `--exclude-topics`, by the name of the mirror. It is never empty.
+    pub exclude_patterns: Map<String, String>,
 }
 
 /// Checks the name of a mirror, which is also the name of a file.
@@ -330,6 +333,16 @@ impl Mirrors {
         self.topics.get(&topic_id).is_some_and(|topic| !topic.phase.is_sealed())
     }
 
+    /// Returns true if the partition follows its source, which therefore has its records too (M25).
+    pub fn is_following(&self, id: PartitionId) -> bool {
+        self.is_copying(id.topic_id) && self.position(id).stop.is_none()
+    }
+
+    /// Returns the regular expression for the topics that `mirror` does not add. An empty one matches no topic.
+    pub fn exclude_pattern(&self, mirror: &str) -> &str {
+        self.exclude_patterns.get(mirror).map_or("", String::as_str)
+    }
+
     /// Returns true if no partition of the topic is mirrored or waits for its cut.
     pub fn is_writable(&self, topic_id: Uuid) -> bool {
         self.topics.get(&topic_id).is_none_or(|topic| {
@@ -352,6 +365,13 @@ impl Mirrors {
         match mirror {
             Some(mirror) => self.exclusions.insert_mut(topic.to_owned(), mirror.to_owned()),
             None => drop(self.exclusions.remove_mut(topic)),
+        }
+    }
+
+    pub(super) fn set_exclude_pattern(&mut self, mirror: &str, pattern: &str) {
+        match pattern.is_empty() {
+            true => drop(self.exclude_patterns.remove_mut(mirror)),
+            false => self.exclude_patterns.insert_mut(mirror.to_owned(), pattern.to_owned()),
         }
     }
 
@@ -381,13 +401,16 @@ impl Mirrors {
 
     pub(super) fn to_records(&self) -> impl Iterator<Item = MetadataRecord> {
         use MetadataRecord as R;
-        let Mirrors { all, topics, positions, seals, acls, exclusions } = self;
+        let Mirrors { all, topics, positions, seals, acls, exclusions, exclude_patterns } = self;
+        let pattern =
+            |(name, it): (&String, &String)| R::MirrorExcludePattern { name: name.clone(), pattern: it.clone() };
         let all = all.iter().map(|(name, it)| R::Mirror { name: name.clone(), mirror: Some(Box::new(it.clone())) });
         all.chain(topics.iter().map(|(id, it)| R::MirroredTopic { topic_id: *id, topic: it.clone() }))
             .chain(positions.iter().map(|(id, it)| R::MirrorPosition { id: *id, position: Box::new(it.clone()) }))
             .chain(seals.iter().map(|(id, it)| R::MirrorSeal { id: *id, seal: Some(*it) }))
             .chain(acls.iter().map(|(it, name)| R::MirroredAcl { binding: it.clone(), mirror: Some(name.clone()) }))
             .chain(exclusions.iter().map(|(it, by)| R::MirrorExclusion { topic: it.clone(), mirror: Some(by.clone()) }))
+            .chain(exclude_patterns.iter().map(pattern))
     }
 }
 

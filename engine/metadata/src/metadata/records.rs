@@ -272,6 +272,13 @@ pub enum MetadataRecord {
         /// The mirror's name, or `None` to end the exclusion.
         mirror: Option<String>,
     },
+    /// Sets the `--exclude-topics` of a mirror.
+    MirrorExcludePattern {
+        /// The name of the mirror.
+        name: String,
+        /// The regular expression. An empty one removes the setting.
+        pattern: String,
+    },
 }
 // Never reuse the number of a kind.
 variants!(MetadataRecord {
@@ -310,6 +317,8 @@ variants!(MetadataRecord {
     33 => MirrorSeal { id, seal },
     34 => MirroredAcl { binding, mirror },
     35 => MirrorExclusion { topic, mirror },
+    #[since(V2)]
+    36 => MirrorExcludePattern { name, pattern },
 });
 
 /// An error decoding a metadata record.

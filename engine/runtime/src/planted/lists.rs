@@ -31,6 +31,10 @@ impl Bug {
         Bug::SlowConsumerMissesBlock,
     ];
 
+    /// The bugs that need a mirror with a damaged source or a short disk.
+    pub const MIRROR_DISASTER_BUGS: [Bug; 3] =
+        [Bug::MirrorDisplacesOwnRecords, Bug::MirrorTrustsDamagedSource, Bug::MirrorReportsStaleEnd];
+
     /// The deliberate bugs in the metadata quorum that the engine's cluster tests enable and must detect.
     pub const QUORUM_BUGS: [Bug; 9] = [
         Bug::OlderDiskVotes,

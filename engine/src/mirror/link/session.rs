@@ -46,7 +46,7 @@ pub(super) struct Response {
     /// True if the partitions that are left out are unchanged.
     pub is_complete: bool,
     pub throttle: Duration,
-    _frame: Frame,
+    pub frame: Frame,
 }
 
 #[derive(Default)]
@@ -197,6 +197,6 @@ impl FetchSession {
             Ok((is_complete, throttle))
         });
         let (is_complete, throttle) = read?;
-        Ok(Response { partitions, is_complete, throttle, _frame: frame })
+        Ok(Response { partitions, is_complete, throttle, frame })
     }
 }

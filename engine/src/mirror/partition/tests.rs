@@ -73,6 +73,7 @@ fn log_to(end: i64) -> MirroredLog {
         last_leader_epoch: Some(LOCAL_EPOCH),
         first_open_offset: None,
         delete_retention_ms: None,
+        is_short_of_space: false,
     }
 }
 
@@ -468,11 +469,26 @@ fn a_leader_that_has_caught_up_refreshes_the_position() {
 #[test]
 fn a_transaction_that_the_source_has_ended_must_have_a_marker() {
     let log = MirroredLog { first_open_offset: Some(4), ..log_to(10) };
+    let position = current_position();
     let check = |start: i64, stable_end: i64, end: i64| {
-        copying().is_caught_up(&log, &Fetched { start, stable_end, end, records: &[] })
+        copying().find_missing_markers(&local(log, &position), &Fetched { start, stable_end, end, records: &[] }, true)
     };
-    assert_eq!(check(0, 4, 10), Ok(true));
-    assert_eq!(check(6, 6, 10), Ok(true), "the source has deleted the first records of the transaction");
-    assert_eq!(check(0, 20, 20), Ok(false), "the marker may follow");
+    assert_eq!(check(0, 4, 10), Ok(None));
+    assert_eq!(check(6, 6, 10), Ok(None), "the source has deleted the first records of the transaction");
+    assert_eq!(check(0, 20, 20), Ok(None), "the marker may follow");
     assert_stops(check(0, 10, 10), StopReason::MissedCompaction, "transaction at offset 4");
+}
+
+#[test]
+fn a_marker_that_corelog_has_never_had_was_a_commit_marker() {
+    let position = current_position();
+    let check = |behind_ms: i64, is_corelog: bool| {
+        let local = local(MirroredLog { first_open_offset: Some(4), ..compacted_log() }, &position);
+        let position = Position { complete_ms: local.now_ms - behind_ms, ..position.clone() };
+        let local = Local { position: &position, caught_up_ms: 0, ..local };
+        copying().find_missing_markers(&local, &Fetched { start: 0, stable_end: 8, end: 10, records: &[] }, is_corelog)
+    };
+    assert_eq!(check(0, true), Ok(Some(8)));
+    assert_stops(check(RETENTION_MS, true), StopReason::MissedCompaction, "no longer has its marker");
+    assert_stops(check(0, false), StopReason::MissedCompaction, "no longer has its marker");
 }

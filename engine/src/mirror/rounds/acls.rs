@@ -1,18 +1,22 @@
 //! Copies the source's ACLs (M16), and finds the fence among them (M19).
 
 use std::collections::BTreeSet;
+use std::ops::Bound;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use engine_client::error::check;
+use engine_control::controller::acls::check_host;
 use engine_control::controller::mirrors::{MirrorChange, Term};
+use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::acls::{
-    AclBinding, AclRule, Operation, PatternType, Permission, ResourcePattern, ResourceType,
+    AclBinding, AclRule, Defect, Operation, PatternType, Permission, ResourcePattern, ResourceType,
 };
 use engine_runtime::io::YieldBudget;
+use wire::protocol::ErrorCode;
 use wire::protocol::messages::describe_acls::DescribeAclsRequest;
 
 use super::brokers::SourceBrokers;
-use super::{Runner, refused};
+use super::{Listed, Runner, own_topic, refused};
 use crate::mirror::Mirroring;
 use crate::mirror::admin::{ask_source, submit_one};
 use crate::mirror::api::MirrorRequest;
@@ -22,7 +26,8 @@ use crate::mirror::memory::Charge;
 const ANY: i8 = 1;
 const ANY_USER: &str = "User:*";
 const MAX_ACLS_PER_REQUEST: usize = 500;
-const MAX_LISTED_FENCES: usize = 10;
+/// The most topics with the prefix of an ACL among which a copy is sought.
+const MAX_PREFIXED_TOPICS: usize = 16;
 /// The memory of an ACL in a set, besides its strings, in bytes.
 const ACL_BYTES: usize = 200;
 
@@ -33,6 +38,23 @@ fn is_fence(AclBinding { resource, rule }: &AclBinding) -> bool {
         && rule.host == "*"
         && rule.operation == Operation::Write
         && rule.permission == Permission::Deny
+}
+
+fn can_store(image: &MetadataImage, acl: &AclBinding) -> bool {
+    image.acls.contains(acl) || check_host(image, &acl.rule.host).is_ok()
+}
+
+/// Returns true if `resource` applies to a topic that `mirror` copies.
+fn covers_copy(image: &MetadataImage, mirror: &str, resource: &ResourcePattern) -> bool {
+    let is_copy = |name: &str| own_topic(image, mirror, name).is_some_and(|(_, it)| !it.phase.is_sealed());
+    let following = image.names.range::<str, _>((Bound::Included(&*resource.name), Bound::Unbounded));
+    resource.kind == ResourceType::Topic
+        && match resource.pattern {
+            PatternType::Literal => resource.name == "*" || is_copy(&resource.name),
+            PatternType::Prefixed => {
+                following.take(MAX_PREFIXED_TOPICS).any(|(name, _)| name.starts_with(&resource.name) && is_copy(name))
+            }
+        }
 }
 
 /// Some ACLs of the source.
@@ -52,6 +74,8 @@ impl SourceAcls {
         };
         let read = brokers.call(None, async |connection| {
             let read = connection.call(&request, i16::MAX, |response| {
+                let is_disabled = response.error_code == ErrorCode::SecurityDisabled.code();
+                ensure!(!is_disabled, "the source has no authorizer; use `corelog mirror alter` with --no-acls");
                 check(response.error_code)?;
                 let mut acls = SourceAcls(BTreeSet::new(), mirroring.memory.empty_state());
                 for resource in &response.resources {
@@ -79,6 +103,37 @@ impl SourceAcls {
         read.await.context("cannot read the source's ACLs")
     }
 
+    /// Checks that this cluster can store all these ACLs, and would deny every request that they deny.
+    pub(super) fn check_enforceable(&self, mirroring: &Mirroring) -> Result<()> {
+        let image = mirroring.image();
+        if let Some((acl, reason)) = self.first_obstacle(&image) {
+            let effect =
+                if acl.rule.permission == Permission::Deny { "no new Allow ACL is copied, because " } else { "" };
+            bail!("{effect}the source's ACL '{acl}' has no effect here: {reason}");
+        }
+        let values = image.broker_values(&mirroring.core.config().settings);
+        ensure!(
+            self.0.is_empty() || values.text("authorizer.class.name").is_some_and(|name| !name.is_empty()),
+            "this cluster has no authorizer, so it does not enforce the source's ACLs; start every node with \
+             authorizer.class.name, or use `corelog mirror alter` with --no-acls"
+        );
+        Ok(())
+    }
+
+    /// Returns an ACL that this cluster cannot enforce, with the reason and the remedy. A Deny comes first.
+    fn first_obstacle(&self, image: &MetadataImage) -> Option<(&AclBinding, String)> {
+        let obstacles = self.0.iter().filter_map(|acl| match Defect::find(&acl.rule.principal, &acl.rule.host) {
+            Some(defect) if acl.rule.permission == Permission::Deny && defect != Defect::NotAnAddress => {
+                Some((acl, format!("{defect}; replace or delete it on the source")))
+            }
+            None if !can_store(image, acl) => {
+                Some((acl, "an address range needs corelog.version 2; run `corelog cluster upgrade`".to_owned()))
+            }
+            _ => None,
+        });
+        obstacles.min_by_key(|(acl, _)| acl.rule.permission)
+    }
+
     /// Returns true if an ACL keeps every user from writing to `topic`.
     pub(super) fn has_fence_for(&self, topic: &str) -> bool {
         self.0.iter().filter(|acl| is_fence(acl)).any(|AclBinding { resource, .. }| match resource.pattern {
@@ -89,7 +144,7 @@ impl SourceAcls {
 }
 
 /// Checks that the source does not copy this cluster's ACLs. Each side would add again what the other has removed.
-async fn check_direction(mirroring: &Mirroring, brokers: &mut SourceBrokers) -> Result<()> {
+pub(super) async fn check_direction(mirroring: &Mirroring, brokers: &mut SourceBrokers) -> Result<()> {
     let ask = brokers.call(None, async |connection| match connection.is_corelog() {
         true => ask_source(mirroring, connection, &MirrorRequest::AclSources).await,
         false => Ok(Vec::<String>::new()),
@@ -103,25 +158,42 @@ async fn check_direction(mirroring: &Mirroring, brokers: &mut SourceBrokers) -> 
 }
 
 /// Makes the mirror's ACLs match the source's. No intermediate state allows more than the first and the last together.
+///
+/// # Errors
+/// If an ACL is not in force here. The revocations are still copied if a denial cannot be.
 pub(super) async fn copy(runner: &Runner, brokers: &mut SourceBrokers, term: &Term) -> Result<()> {
     let mirroring = &runner.mirroring;
     check_direction(mirroring, brokers).await?;
     let source = SourceAcls::read(mirroring, brokers, true).await?;
     let image = mirroring.image();
-    let fences = || source.0.iter().filter(|acl| is_fence(acl) && !image.acls.contains(acl));
-    let topics = fences().take(MAX_LISTED_FENCES).map(|AclBinding { resource, .. }| {
-        format!("{:.249}{}", resource.name, if resource.pattern == PatternType::Prefixed { "*" } else { "" })
-    });
-    runner.findings.borrow_mut().fences = (fences().count(), topics.collect());
     let yield_budget = YieldBudget::new(mirroring.io());
-    for (adds, permission) in
-        [(true, Permission::Deny), (false, Permission::Allow), (true, Permission::Allow), (false, Permission::Deny)]
-    {
+    yield_budget.spend(source.0.len() + image.acls.len()).await;
+    let mut fences = Listed::default();
+    for AclBinding { resource, .. } in source.0.iter().filter(|acl| is_fence(acl) && !image.acls.contains(acl)) {
+        fences.add(|| {
+            format!("{:.249}{}", resource.name, if resource.pattern == PatternType::Prefixed { "*" } else { "" })
+        });
+    }
+    let mut local_acls = Listed::default();
+    for acl in image.acls.iter().filter(|acl| acl.rule.permission == Permission::Allow) {
+        yield_budget.spend(1).await;
+        if !source.0.contains(&acl)
+            && !image.mirrors.acls.contains_key(&acl)
+            && covers_copy(&image, &runner.name, &acl.resource)
+        {
+            local_acls.add(|| acl.to_string());
+        }
+    }
+    runner.findings.borrow_mut().fences = fences;
+    runner.findings.borrow_mut().local_acls = local_acls;
+    let change = async |adds: bool, permission: Permission| {
         yield_budget.spend(source.0.len() + image.mirrors.acls.size()).await;
-        let missing = source.0.iter().filter(|acl| adds && !is_fence(acl) && !image.acls.contains(acl));
+        let is_missing =
+            |acl: &&AclBinding| adds && !is_fence(acl) && !image.acls.contains(acl) && can_store(&image, acl);
         let owned = image.mirrors.acls.iter().filter(|(_, owner)| !adds && **owner == runner.name);
         let obsolete = owned.map(|(acl, _)| acl).filter(|acl| !source.0.contains(acl));
-        let changed = Vec::from_iter(missing.chain(obsolete).filter(|acl| acl.rule.permission == permission));
+        let changed = source.0.iter().filter(is_missing).chain(obsolete);
+        let changed = Vec::from_iter(changed.filter(|acl| acl.rule.permission == permission));
         for chunk in changed.chunks(MAX_ACLS_PER_REQUEST) {
             let acls = Vec::from_iter(chunk.iter().map(|acl| (*acl).clone()));
             let change = match adds {
@@ -130,6 +202,14 @@ pub(super) async fn copy(runner: &Runner, brokers: &mut SourceBrokers, term: &Te
             };
             submit_one(mirroring, &runner.name, change).await.map_err(refused).context("cannot copy the ACLs")?;
         }
+        anyhow::Ok(())
+    };
+    let denied = change(true, Permission::Deny).await;
+    change(false, Permission::Allow).await?;
+    denied?;
+    if source.first_obstacle(&image).is_none_or(|(acl, _)| acl.rule.permission == Permission::Allow) {
+        change(true, Permission::Allow).await?;
+        change(false, Permission::Deny).await?;
     }
-    Ok(())
+    source.check_enforceable(mirroring)
 }

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use anyhow::{Context, Error, Result};
+use anyhow::{Context, Error, Result, bail};
 use engine_client::error::check;
 use engine_metadata::metadata::MetadataImage;
 use engine_storage::log::PartitionId;
-use wire::protocol::Uuid;
+use wire::protocol::{ErrorCode, Uuid};
 
 use crate::mirror::source::{Address, Answers, Leader, Query, Source, SourceConnection, SourceMetadata, TopicMetadata};
 
@@ -19,20 +19,30 @@ pub(super) struct Lookup<'a> {
     pub id: PartitionId,
     pub topic: &'a str,
     pub leader: Leader,
+    /// The source epoch that [`SourceBrokers::epoch_ends`] asks about. It is the leader's unless it has been changed.
+    pub epoch: i32,
 }
 
 impl<'a> Lookup<'a> {
     /// Returns the lookups for the partitions that both the local topic and `source` have.
     pub(super) fn all(image: &'a MetadataImage, topic_id: Uuid, source: &TopicMetadata) -> Vec<Lookup<'a>> {
-        let topic = &image.topics[&topic_id];
-        let leaders = (0..).zip(&source.leaders).take(topic.partitions.len());
-        leaders
-            .map(|(partition, leader)| Lookup {
-                id: PartitionId { topic_id, partition },
-                topic: &topic.name,
-                leader: *leader,
-            })
-            .collect()
+        Lookup::of_source(image, topic_id, source).take(image.topics[&topic_id].partitions.len()).collect()
+    }
+
+    /// Returns the lookups for all partitions of `source`, whether or not the local topic has them.
+    pub(super) fn of_source(
+        image: &'a MetadataImage,
+        topic_id: Uuid,
+        source: &TopicMetadata,
+    ) -> impl Iterator<Item = Lookup<'a>> {
+        let topic = &*image.topics[&topic_id].name;
+        let lookup = move |(partition, &leader): (i32, &Leader)| Lookup {
+            id: PartitionId { topic_id, partition },
+            topic,
+            leader,
+            epoch: leader.1,
+        };
+        (0..).zip(&source.leaders).map(lookup)
     }
 }
 
@@ -45,11 +55,14 @@ pub(super) struct SourceBrokers {
     addresses: BTreeMap<i32, Address>,
     /// The idle connections. `None` stands for any broker.
     connections: BTreeMap<Option<Address>, SourceConnection>,
+    /// While true, a request for any broker fails instead of opening a new connection. The answers then come from the
+    /// process whose history the round has checked (M26).
+    pub is_pinned: bool,
 }
 
 impl SourceBrokers {
     pub(super) fn new(source: Source) -> SourceBrokers {
-        SourceBrokers { source, addresses: BTreeMap::new(), connections: BTreeMap::new() }
+        SourceBrokers { source, addresses: BTreeMap::new(), connections: BTreeMap::new(), is_pinned: false }
     }
 
     pub(super) fn addresses(&self) -> Vec<Address> {
@@ -70,12 +83,17 @@ impl SourceBrokers {
             let mut connection = match (idle.take(), address) {
                 (Some(connection), _) => connection,
                 (None, Some(address)) => Box::pin(self.source.connect(address)).await?,
+                (None, None) if self.is_pinned => bail!("the connection to the source was lost during the round"),
                 (None, None) => Box::pin(self.source.bootstrap()).await?,
             };
             match work(&mut connection).await {
                 Ok(value) => {
                     self.connections.insert(key, connection);
                     return Ok(value);
+                }
+                Err(error) if self.is_pinned && connection.is_usable => {
+                    self.connections.insert(key, connection);
+                    return Err(error);
                 }
                 Err(error) if is_new || error.downcast_ref::<std::io::Error>().is_none() => return Err(error),
                 Err(_) => {}
@@ -110,23 +128,34 @@ impl SourceBrokers {
         timestamp: i64,
         read_committed: bool,
     ) -> Found<i64> {
-        self.ask_leaders(lookups, async |it, queries| it.list_offsets(queries, timestamp, read_committed).await).await
+        self.ask_leaders(lookups, async |it, queries, _| it.list_offsets(queries, timestamp, read_committed).await)
+            .await
     }
 
-    /// Returns the log end offset of each partition, or −1 where the source does not report it.
-    pub(super) async fn log_ends(&mut self, lookups: &[Lookup<'_>]) -> Found<i64> {
-        let ask = async |connection: &mut SourceConnection, queries: &[Query<'_>]| {
-            let epochs = Vec::from_iter(queries.iter().map(|query| query.current_epoch));
-            Ok(connection.epoch_ends(queries, &epochs).await?.into_iter().map(|it| it.map(|(_, end)| end)).collect())
-        };
-        self.ask_leaders(lookups, ask).await
+    /// Returns for each partition the largest epoch up to [`Lookup::epoch`], and where it ends. Both are −1 where the
+    /// source does not report them.
+    pub(super) async fn epoch_ends(&mut self, lookups: &[Lookup<'_>]) -> Found<(i32, i64)> {
+        self.ask_leaders(lookups, async |it, queries, epochs| it.epoch_ends(queries, epochs).await).await
     }
 
-    async fn ask_leaders(
+    /// Returns those of the topics `names` that no broker has. One broker's metadata can be out of date, and the list of
+    /// all topics also leaves out those that the mirror's user may not see.
+    pub(super) async fn confirm_deletions<'n>(&mut self, mut names: BTreeSet<&'n str>) -> BTreeSet<&'n str> {
+        let unknown = Err(ErrorCode::UnknownTopicOrPartition.code());
+        for address in self.addresses() {
+            if !names.is_empty() {
+                let found = self.call(Some(&address), async |connection| connection.metadata(&names).await).await;
+                names.retain(|name| found.as_ref().is_ok_and(|found| found.topics.get(*name) == Some(&unknown)));
+            }
+        }
+        if self.addresses.is_empty() { BTreeSet::new() } else { names }
+    }
+
+    async fn ask_leaders<T>(
         &mut self,
         lookups: &[Lookup<'_>],
-        ask: impl AsyncFn(&mut SourceConnection, &[Query<'_>]) -> Result<Answers<i64>>,
-    ) -> Found<i64> {
+        ask: impl AsyncFn(&mut SourceConnection, &[Query<'_>], &[i32]) -> Result<Answers<T>>,
+    ) -> Found<T> {
         let mut by_leader: BTreeMap<Address, Vec<&Lookup<'_>>> = BTreeMap::new();
         for lookup in lookups {
             if let Some(address) = self.addresses.get(&lookup.leader.0) {
@@ -142,7 +171,9 @@ impl SourceBrokers {
                     partition: it.id.partition,
                     current_epoch: it.leader.1,
                 }));
-                let answers = match self.call(Some(address), async |connection| ask(connection, &queries).await).await {
+                let epochs = Vec::from_iter(chunk.iter().map(|it| it.epoch));
+                let answers = self.call(Some(address), async |connection| ask(connection, &queries, &epochs).await);
+                let answers = match answers.await {
                     Ok(answers) => answers,
                     Err(error) => {
                         first_error.get_or_insert(error);

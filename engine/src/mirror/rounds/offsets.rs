@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Error, Result};
 use engine_client::error::check;
 use engine_coordinator::coordinator::group::mirrored::MirroredOffsets;
 use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
@@ -24,11 +24,11 @@ use wire::protocol::messages::offset_fetch::{OffsetFetchRequest, OffsetFetchRequ
 use wire::protocol::{ApiKey, ErrorCode};
 
 use super::brokers::SourceBrokers;
-use super::{Runner, own_topic};
+use super::{Listed, Runner, own_topic};
 use crate::mirror::Mirroring;
 use crate::mirror::api::MAX_LISTED;
 use crate::mirror::memory::Charge;
-use crate::mirror::source::{Address, SourceConnection};
+use crate::mirror::source::{Address, SourceConnection, describe};
 use crate::node::coordinators;
 
 /// The versions of OffsetFetch that have several groups and name the topics.
@@ -54,12 +54,14 @@ type Offset = (i32, i64, String);
 /// The committed offsets of the source, by group and topic.
 pub(super) struct SourceOffsets {
     groups: BTreeMap<String, BTreeMap<String, Vec<Offset>>>,
+    /// False if the offsets of some groups could not be read.
+    pub is_complete: bool,
     charge: Charge,
 }
 
 impl SourceOffsets {
     pub(super) fn new(mirroring: &Mirroring) -> SourceOffsets {
-        SourceOffsets { groups: BTreeMap::new(), charge: mirroring.memory.empty_state() }
+        SourceOffsets { groups: BTreeMap::new(), is_complete: true, charge: mirroring.memory.empty_state() }
     }
 
     /// Returns the topics with offsets, once for each group.
@@ -73,6 +75,10 @@ struct Collector<'a> {
     mirroring: &'a Mirroring,
     offsets: SourceOffsets,
     selects: &'a mut dyn FnMut(&str) -> bool,
+    /// The first failure. The other groups are still read.
+    failure: Option<Error>,
+    /// True if the offsets have exceeded their memory.
+    is_full: bool,
 }
 
 impl Collector<'_> {
@@ -86,26 +92,38 @@ impl Collector<'_> {
         if !(self.selects)(topic) {
             return Ok(());
         }
-        let SourceOffsets { groups, charge } = &mut self.offsets;
         let mut offsets = Vec::new();
         for (partition, offset, metadata, error) in partitions {
-            check(error)?;
-            if offset >= 0 {
+            if self.is_readable(group, error) && offset >= 0 {
                 let metadata = metadata.unwrap_or_default();
-                self.mirroring.memory.grow(charge, OFFSET_BYTES + metadata.len(), "group offsets")?;
+                self.grow(OFFSET_BYTES + metadata.len())?;
                 offsets.push((partition, offset, metadata.to_owned()));
             }
         }
         if !offsets.is_empty() {
-            self.mirroring.memory.grow(charge, 2 * ENTRY_BYTES + group.len() + topic.len(), "group offsets")?;
-            groups.entry(group.to_owned()).or_default().insert(topic.to_owned(), offsets);
+            self.grow(2 * ENTRY_BYTES + group.len() + topic.len())?;
+            self.offsets.groups.entry(group.to_owned()).or_default().insert(topic.to_owned(), offsets);
         }
         Ok(())
     }
 
+    fn grow(&mut self, bytes: usize) -> Result<()> {
+        let grown = self.mirroring.memory.grow(&mut self.offsets.charge, bytes, "group offsets");
+        grown.inspect_err(|_| self.is_full = true)
+    }
+
+    /// Returns false, and notes the failure, if `code` is an error for a group that exists.
+    fn is_readable(&mut self, group: &str, code: i16) -> bool {
+        let error = check(code).err().filter(|_| code != ErrorCode::GroupIdNotFound.code());
+        let is_readable = error.is_none();
+        if let Some(error) = error.filter(|_| self.failure.is_none()) {
+            self.failure = Some(error.context(format!("cannot read the source's offsets of the group {group:.100}")));
+        }
+        is_readable
+    }
+
     /// Reads the offsets of `groups` from their coordinator.
     async fn fetch(&mut self, connection: &mut SourceConnection, groups: &[&str]) -> Result<()> {
-        let check_group = |code| if code == ErrorCode::GroupIdNotFound.code() { Ok(()) } else { check(code) };
         let is_batched = connection.version(ApiKey::OffsetFetch)? >= *BATCHED_VERSIONS.start();
         for chunk in groups.chunks(if is_batched { MAX_GROUPS_PER_REQUEST } else { 1 }) {
             let entry = |id: &&str| OffsetFetchRequestGroup {
@@ -116,7 +134,9 @@ impl Collector<'_> {
             let groups = chunk.iter().map(entry).collect();
             let request = OffsetFetchRequest { group_id: chunk[0].into(), topics: None, groups, ..Default::default() };
             let read = connection.call(&request, *BATCHED_VERSIONS.end(), |response| {
-                check_group(response.error_code)?;
+                if !self.is_readable(chunk[0], response.error_code) {
+                    return Ok(());
+                }
                 for topic in &response.topics {
                     let all = topic.partitions.iter();
                     let all =
@@ -126,8 +146,8 @@ impl Collector<'_> {
                 for id in chunk.iter().filter(|_| is_batched) {
                     let group = response.groups.iter().find(|group| group.group_id == *id);
                     let group = group.context("the response leaves out a group")?;
-                    check_group(group.error_code)?;
-                    for topic in group.topics.iter() {
+                    let is_readable = self.is_readable(id, group.error_code);
+                    for topic in group.topics.iter().filter(|_| is_readable) {
                         let all = topic.partitions.iter();
                         let all = all
                             .map(|it| (it.partition_index, it.committed_offset, it.metadata.as_deref(), it.error_code));
@@ -150,23 +170,37 @@ pub(super) struct GroupReader {
     /// The offsets of the last complete reading, with their memory. While a group's coordinator moves, no broker lists
     /// it. Only that coordinator can therefore show that an offset is gone.
     known: Option<(KnownOffsets, Charge)>,
-    /// The round of that reading.
+    /// The round that will store that reading.
     round: (u32, u32),
-    /// True if that reading has left out a selected group because of the length of its id.
+    /// The selected groups that the last reading has left out.
+    skipped: SkippedGroups,
+    /// The first failure of the last reading, if it has read the other groups.
+    failure: Option<Error>,
+}
+
+#[derive(Default)]
+struct SkippedGroups {
     has_long_id: bool,
+    share_groups: Listed,
 }
 
 impl GroupReader {
-    /// Returns a clause about the selected groups that are not copied.
-    pub(super) fn problem(&self) -> Option<String> {
+    /// Returns the clauses about the selected groups that are not copied.
+    pub(super) fn problems(&self) -> impl Iterator<Item = String> {
         let problem = "a group of the source is not copied, because its id has more than 2,048 bytes; give the group a \
                        shorter id, or remove it from --groups";
-        self.has_long_id.then(|| problem.to_owned())
+        self.failure.iter().map(describe).chain(self.skipped.has_long_id.then(|| problem.to_owned()))
     }
 
-    /// Forgets the removals once the round `completed` has stored them.
-    fn forget_removals(&mut self, completed: Option<(u32, u32)>) {
-        let Some((known, _)) = self.known.as_mut().filter(|_| completed == Some(self.round)) else { return };
+    /// Returns the selected share groups.
+    pub(super) fn share_groups(&self) -> &Listed {
+        &self.skipped.share_groups
+    }
+
+    /// Forgets the removals if the round `completed` has stored them. `round` is about to read the offsets.
+    pub(super) fn begin_round(&mut self, round: (u32, u32), completed: Option<(u32, u32)>) {
+        let previous = std::mem::replace(&mut self.round, round);
+        let Some((known, _)) = self.known.as_mut().filter(|_| completed == Some(previous)) else { return };
         known.retain(|_, topics| {
             topics.values_mut().for_each(|partitions| partitions.retain(|(_, is_removed)| !is_removed));
             topics.retain(|_, partitions| !partitions.is_empty());
@@ -211,38 +245,54 @@ impl GroupReader {
         Ok(())
     }
 
-    /// Reads the offsets of the groups that match `pattern`, in the topics that `selects` accepts.
+    /// Reads the offsets of the groups that match `pattern`, in the topics that `selects` accepts. A broker or a group
+    /// that fails leaves the result incomplete, and without removals.
+    ///
+    /// # Errors
+    /// If the offsets do not fit into the memory.
     pub(super) async fn read(
         &mut self,
-        runner: &Runner,
+        mirroring: &Mirroring,
         brokers: &mut SourceBrokers,
         pattern: &mut Pattern,
         selects: &mut dyn FnMut(&str) -> bool,
     ) -> Result<SourceOffsets> {
-        let mirroring = &*runner.mirroring;
-        self.forget_removals(runner.findings.borrow().completed.as_ref().map(|it| it.round));
-        let mut collector = Collector { mirroring, offsets: SourceOffsets::new(mirroring), selects };
+        let offsets = SourceOffsets::new(mirroring);
+        let mut collector = Collector { mirroring, offsets, selects, failure: None, is_full: false };
         let mut unlisted =
             BTreeSet::from_iter(self.known.iter().flat_map(|(known, _)| known.keys()).map(String::as_str));
-        let mut has_long_id = false;
+        let mut skipped = SkippedGroups::default();
+        self.failure = None;
         for address in brokers.addresses() {
             let read = brokers.call(Some(&address), async |connection| {
-                let (groups, _charge) = list_groups(mirroring, connection, pattern, &mut has_long_id).await?;
+                let (groups, _charge) = list_groups(mirroring, connection, pattern, &mut skipped).await?;
                 groups.iter().for_each(|group| _ = unlisted.remove(group.as_str()));
                 collector.fetch(connection, &Vec::from_iter(groups.iter().map(String::as_str))).await
             });
-            read.await.with_context(|| format!("cannot read the group offsets of the source's broker at {address}"))?;
+            match read
+                .await
+                .with_context(|| format!("cannot read the group offsets of the source's broker at {address}"))
+            {
+                Err(error) if collector.is_full => return Err(error),
+                read => collector.failure = collector.failure.or(read.err()),
+            }
         }
-        for group in unlisted {
+        while let Some(group) = unlisted.pop_first().filter(|_| collector.failure.is_none()) {
             let read = async {
                 let address = brokers.call(None, async |connection| find_coordinator(connection, group).await).await?;
                 brokers.call(Some(&address), async |connection| collector.fetch(connection, &[group]).await).await
             };
-            read.await.with_context(|| format!("cannot read the source's offsets of the group {group:.100}"))?;
+            match read.await.with_context(|| format!("cannot read the source's offsets of the group {group:.100}")) {
+                Err(error) if collector.is_full => return Err(error),
+                read => collector.failure = collector.failure.or(read.err()),
+            }
         }
-        self.compare(mirroring, &mut collector.offsets).await?;
-        self.round = runner.findings.borrow().round;
-        self.has_long_id = has_long_id;
+        collector.offsets.is_complete = collector.failure.is_none();
+        if collector.offsets.is_complete {
+            self.compare(mirroring, &mut collector.offsets).await?;
+        }
+        self.skipped = skipped;
+        self.failure = collector.failure;
         Ok(collector.offsets)
     }
 }
@@ -251,19 +301,24 @@ async fn list_groups(
     mirroring: &Mirroring,
     connection: &mut SourceConnection,
     pattern: &mut Pattern,
-    has_long_id: &mut bool,
+    skipped: &mut SkippedGroups,
 ) -> Result<(BTreeSet<String>, Charge)> {
     let request = ListGroupsRequest::default();
     let read = connection.call(&request, i16::MAX, |response| {
         check(response.error_code)?;
         let mut groups = BTreeSet::new();
         let mut charge = mirroring.memory.empty_state();
-        for group in response.groups.iter().filter(|it| it.protocol_type != "share" && it.group_type != "share") {
-            if check_group_id(&group.group_id).is_err() {
-                *has_long_id = *has_long_id || pattern.is_match(&group.group_id) != Ok(false);
-            } else if pattern.is_match(&group.group_id) == Ok(true) {
-                mirroring.memory.grow(&mut charge, ENTRY_BYTES + group.group_id.len(), "groups")?;
-                groups.insert(group.group_id.to_string());
+        for group in &response.groups {
+            let id = &*group.group_id;
+            if check_group_id(id).is_err() {
+                skipped.has_long_id = skipped.has_long_id || pattern.is_match(id) != Ok(false);
+            } else if pattern.is_match(id) != Ok(true) {
+                continue;
+            } else if group.protocol_type == "share" || group.group_type == "share" {
+                skipped.share_groups.add(|| format!("{id:.100}").replace(char::is_control, " "));
+            } else {
+                mirroring.memory.grow(&mut charge, ENTRY_BYTES + id.len(), "groups")?;
+                groups.insert(id.to_owned());
             }
         }
         Ok((groups, charge))
@@ -288,6 +343,8 @@ pub(super) struct PendingRound {
     pub offsets: SourceOffsets,
     /// The source's high watermarks after the offsets were read.
     pub ends: BTreeMap<PartitionId, i64>,
+    /// The source's log start offsets above 0, before the offsets were read.
+    pub starts: Rc<BTreeMap<PartitionId, i64>>,
     /// When the coordinators first refused the offsets.
     pub refused_at: OnceCell<Instant>,
 }
@@ -338,7 +395,8 @@ pub(super) async fn store_when_reached(
                 true
             }
             Phase::Sealed { .. } => image.mirrors.seal(*id).is_none_or(|seal| seal.is_some_and(|it| it.cut.is_some())),
-            _ if runner.findings.borrow().orphans.contains(&id.topic_id) => true,
+            _ if runner.findings.borrow().released.contains(&id.topic_id) => true,
+            _ if image.mirrors.position(*id).stop.is_some() && !planted!(MirrorTrustsDamagedSource) => false,
             _ => progress.get(id).filter(|it| !it.is_sealed).is_some_and(|it| {
                 *end <= if planted!(MirrorOffsetsAtHighWatermark) { it.committed_end } else { it.stable_end }
             }),
@@ -351,7 +409,12 @@ pub(super) async fn store_when_reached(
     match store(runner, image, &pending).await {
         Ok(completed) => {
             take_pending();
-            runner.findings.borrow_mut().completed = Some(completed);
+            if pending.offsets.is_complete {
+                let mut findings = runner.findings.borrow_mut();
+                findings.offsets_round = findings.offsets_round.max(completed.round);
+                findings.completed = Some(completed);
+                findings.released_starts = pending.starts.clone();
+            }
             Waiting::Nothing
         }
         Err((error, problem)) => {
@@ -374,7 +437,7 @@ fn requests(
     (group, topic): (&str, &str),
     offsets: &[Offset],
 ) -> Vec<MirroredOffsets> {
-    let own = own_topic(image, &runner.name, topic).filter(|(id, _)| !runner.findings.borrow().orphans.contains(id));
+    let own = own_topic(image, &runner.name, topic).filter(|(id, _)| !runner.findings.borrow().released.contains(id));
     let own = own.filter(|(_, it)| !matches!(it.phase, Phase::Sealed { is_failover: true, .. }));
     let Some((topic_id, mirrored)) = own else { return Vec::new() };
     let (term, round) = pending.round;

@@ -16,8 +16,11 @@ use wire::protocol::Uuid;
 
 use super::acls::SourceAcls;
 use super::brokers::{Found, Lookup, SourceBrokers};
-use super::{Runner, own_topic, refused, topics};
+use super::survey::{Survey, Trust, has_deleted_records};
+use super::topics::{self, CopiedTopics};
+use super::{Runner, own_topic, refused};
 use crate::mirror::admin::submit_one;
+use crate::mirror::configs::SourceConfigs;
 use crate::mirror::progress;
 use crate::mirror::source::{SourceMetadata, describe};
 
@@ -31,6 +34,15 @@ struct Settled {
     promotions: BTreeMap<Uuid, i64>,
     /// The end offset of each partition on both clusters.
     ends: BTreeMap<PartitionId, i64>,
+}
+
+/// The results of the round's earlier steps, on which a promotion depends.
+pub(super) struct Prerequisites<'a> {
+    pub metadata: &'a SourceMetadata,
+    pub survey: &'a Survey,
+    pub topics: &'a CopiedTopics,
+    /// A clause that says why the source's ACLs are not all in force here.
+    pub acl_problem: Option<String>,
 }
 
 #[derive(Default)]
@@ -48,7 +60,7 @@ impl Promotion {
         runner: &Runner,
         brokers: &mut SourceBrokers,
         term: &Term,
-        metadata: &SourceMetadata,
+        prerequisites: &Prerequisites<'_>,
     ) -> Option<String> {
         let mirroring = &runner.mirroring;
         let image = mirroring.image();
@@ -63,7 +75,9 @@ impl Promotion {
             Some((settled, since)) if planted!(MirrorPromotesOnOldWatermark) => {
                 return self.seal_when_due(runner, term, settled, since).await;
             }
-            before => inspect(runner, &image, brokers, metadata, promotions).await.map(|settled| (settled, before)),
+            before => {
+                inspect(runner, &image, brokers, prerequisites, promotions).await.map(|settled| (settled, before))
+            }
         };
         match found {
             Ok((settled, before)) => {
@@ -92,15 +106,16 @@ impl Promotion {
             return Some(format!("the source must stay unchanged for {} seconds", QUIET_TIME.as_secs()));
         }
         let quiet_round = *self.quiet_round.get_or_insert(runner.findings.borrow().round);
-        if runner.findings.borrow().completed.as_ref().is_none_or(|completed| completed.round <= quiet_round) {
-            return Some("a last round must copy the group offsets".to_owned());
+        if runner.findings.borrow().offsets_round <= quiet_round {
+            let cause = runner.findings.borrow().obstacle.as_ref().map(|clause| format!(", but {clause}"));
+            return Some(format!("a last round must copy the group offsets{}", cause.unwrap_or_default()));
         }
         let change = MirrorChange::Seal(term.clone(), promotions, io.wall_clock_ms());
         submit_one(&runner.mirroring, &runner.name, change).await.err().map(|error| describe(&refused(error)))
     }
 }
 
-fn offset_of((offsets, error): &Found<i64>, lookup: &Lookup<'_>) -> Result<i64> {
+fn offset_of<T: Copy>((offsets, error): &Found<T>, lookup: &Lookup<'_>) -> Result<T> {
     offsets.get(&lookup.id).copied().with_context(|| {
         let reason = error.as_ref().map_or("it has no leader".to_owned(), describe);
         format!("cannot read the source's offsets of {}-{}: {reason}", lookup.topic, lookup.id.partition)
@@ -112,7 +127,7 @@ async fn inspect(
     runner: &Runner,
     image: &MetadataImage,
     brokers: &mut SourceBrokers,
-    metadata: &SourceMetadata,
+    Prerequisites { metadata, survey, topics, acl_problem }: &Prerequisites<'_>,
     promotions: BTreeMap<Uuid, i64>,
 ) -> Result<Settled> {
     let is_paused = runner.mirror(image).is_some_and(|mirror| mirror.settings.is_paused);
@@ -121,7 +136,7 @@ async fn inspect(
     if let Some(name) = metadata.topics.keys().find(|it| is_final && own_topic(image, &runner.name, it).is_none()) {
         bail!(
             "the source's topic {name} has no copy; cancel the promotion, and then let the mirror copy the topic, or \
-             promote the others with --topics"
+             add it to --exclude-topics"
         );
     }
     let mut lookups = Vec::new();
@@ -137,14 +152,24 @@ async fn inspect(
             metadata.topics.get(name).and_then(|it| it.as_ref().ok()).filter(|it| it.is_topic(mirrored.source_id));
         let source = source.with_context(|| format!("the source does not have the topic {name}"))?;
         ensure!(source.leaders.len() == local.partitions.len(), "the topic {name} has other partitions on the source");
+        if let Some(reason) = topics.failures.get(name) {
+            bail!("the topic {name} has other configs than on the source: {reason}");
+        }
         lookups.extend(Lookup::all(image, *id, source));
         to_fence.extend(matches!(mirrored.phase, Phase::Promoting { needs_fence: true, .. }).then_some(name));
     }
+    if let Some(problem) = survey.damage.as_ref().or(acl_problem.as_ref()) {
+        bail!("{problem}");
+    }
+    ensure!(
+        survey.trust == Trust::Everything,
+        "the ACLs and configs wait until every partition has been compared with the source"
+    );
     check_fences(runner, brokers, &to_fence).await?;
     let starts = brokers.list_offsets(&lookups, EARLIEST, false).await;
     let stable_ends = brokers.list_offsets(&lookups, LATEST, true).await;
     let high_watermarks = brokers.list_offsets(&lookups, LATEST, false).await;
-    let log_ends = brokers.log_ends(&lookups).await;
+    let log_ends = brokers.epoch_ends(&lookups).await;
     let progress = progress::ask(&runner.mirroring, image, lookups.iter().map(|it| it.id)).await;
     let mut ends = BTreeMap::new();
     for lookup in &lookups {
@@ -152,13 +177,13 @@ async fn inspect(
         let local = progress.get(&lookup.id).with_context(|| format!("{} has no local leader", name()))?;
         let high_watermark = offset_of(&high_watermarks, lookup)?;
         // A source that is itself a copy reports no log end.
-        let end = Some(offset_of(&log_ends, lookup)?).filter(|end| *end < i64::MAX).unwrap_or(-1).max(high_watermark);
+        let end = Some(offset_of(&log_ends, lookup)?.1).filter(|end| *end < i64::MAX).unwrap_or(-1).max(high_watermark);
         ensure!(local.committed_end >= end, "the source has records of {} that are not copied yet", name());
         ensure!(offset_of(&stable_ends, lookup)? >= end, "{} has an open transaction on the source", name());
         let is_checked = local.checked_epoch == Some(lookup.leader.1) && local.end == end;
         ensure!(is_checked, "{} has not been compared with its new leader on the source yet", name());
         ensure!(
-            local.start <= offset_of(&starts, lookup)?,
+            !has_deleted_records(image, lookup.id, local.start, offset_of(&starts, lookup)?),
             "this cluster has deleted records of {} that the source still has; raise --max-disk and `resync`",
             name()
         );
@@ -175,8 +200,7 @@ async fn check_fences(runner: &Runner, brokers: &mut SourceBrokers, names: &[&st
     let has_acl = |name: &&str| acls.as_ref().is_ok_and(|acls| acls.has_fence_for(name));
     let others = Vec::from_iter(names.iter().copied().filter(|name| !has_acl(name)));
     let configs = topics::read_configs(&runner.mirroring, brokers, &others).await?;
-    let is_open =
-        |(_, configs): &(&&str, Result<topics::SourceConfigs>)| !configs.as_ref().is_ok_and(|it| it.is_read_only);
+    let is_open = |(_, configs): &(&&str, Result<SourceConfigs>)| !configs.as_ref().is_ok_and(|it| it.is_read_only);
     let Some((name, _)) = others.iter().zip(configs).find(is_open) else { return Ok(()) };
     let hint = acls.err().map_or(String::new(), |error| format!(" ({error:#})"));
     bail!(

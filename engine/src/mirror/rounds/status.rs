@@ -1,6 +1,7 @@
 //! Builds the status of a mirror, and logs its changes (M24).
 //!
-//! Invariant: a lag is reported as zero only on the evidence of a recent response of the source.
+//! Invariant: a lag or a number of stranded offsets is reported as zero only on the evidence of a recent response of the
+//! source (M27).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,14 +9,16 @@ use std::time::Duration;
 use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::configs::effective::TopicConfigResolver;
 use engine_metadata::metadata::configs::topic_configs::is_read_only;
-use engine_metadata::metadata::mirrors::{MirroredTopic, Phase};
+use engine_metadata::metadata::mirrors::{MirroredTopic, Phase, StopReason};
 use engine_runtime::io::{Instant, YieldBudget};
 use engine_runtime::memory::Loan;
 use engine_storage::log::PartitionId;
 use engine_storage::shard::message::MirrorProgress;
+use wire::protocol::Uuid;
 
-use super::Runner;
+use super::barrier::ends_of;
 use super::offsets::Waiting;
+use super::{Listed, Runner, copied_partitions};
 use crate::mirror::Snapshot;
 use crate::mirror::api::{MAX_LISTED, MirrorStatus, PartitionStatus, State, TopicStatus};
 use crate::mirror::progress::partitions_of;
@@ -66,12 +69,14 @@ impl Reporter {
             name: runner.name.clone(),
             source_cluster_id: mirror.source_cluster_id.clone(),
             settings: mirror.settings.clone(),
+            excluded_topics: image.mirrors.exclude_pattern(&runner.name).to_owned(),
             lag_offsets: Some(0),
             ..MirrorStatus::default()
         };
         let configs = TopicConfigResolver::new(image.broker_values(&runner.mirroring.core.config().settings));
         let yield_budget = YieldBudget::new(io);
         let mut topics = Vec::new();
+        let mut uncounted = Listed::default();
         self.caught_up_at.retain(|id, _| image.topics.contains_key(&id.topic_id));
         for (topic_id, mirrored) in image.mirrors.topics_of(&runner.name) {
             let topic = &image.topics[&topic_id];
@@ -82,6 +87,8 @@ impl Reporter {
                 add_partition(&mut status, &topic.name, &partition, is_recent);
                 partitions.push(partition);
             }
+            partitions.extend(missing_partitions(runner, image, (topic_id, mirrored)));
+            add_source_only_records(runner, image, (topic_id, mirrored), &partitions, &mut status, &mut uncounted);
             topics.push(TopicStatus {
                 name: topic.name.clone(),
                 ignored_because: None,
@@ -105,12 +112,16 @@ impl Reporter {
         }));
         drop(findings);
         status.ignored_topics = topics.len() - status.topics;
+        if mirror.is_final {
+            topics[status.topics..].iter().for_each(|topic| uncounted.add(|| topic.name.clone()));
+        }
+        Listed { count: status.uncounted, names: status.some_uncounted } = uncounted;
         topics.sort_unstable_by(|one, other| one.name.cmp(&other.name));
         self.add_rounds(runner, image, &mut status, waiting);
-        add_partition_problems(&mut status, &topics);
         if status.is_finished {
             status.problems.clear();
         }
+        add_partition_problems(&mut status, &topics);
         status.problems.truncate(MAX_LISTED);
         self.log(io.now(), &status);
         let bytes = |topic: &TopicStatus| TOPIC_BYTES + 4 * topic.name.len() + topic.partitions.len() * PARTITION_BYTES;
@@ -146,11 +157,18 @@ impl Reporter {
         self.caught_up_at.extend(caught_up_at.map(|at| (id, at)));
         let since_creation_ms = || (io.wall_clock_ms() - topic.since_ms.max(position.complete_ms)).max(1) as u64;
         let lag_ms = caught_up_at.map_or_else(since_creation_ms, |at| now.since(at).as_millis() as u64);
+        let is_recent = of_round.map(|(_, at)| at).max(by_leader).is_some_and(|at| now.since(at) < RECENT);
+        let is_source_end_stale = match topic.phase.is_sealed() {
+            true => !of_round.is_some_and(|(_, at)| is_current(runner, topic, at)),
+            false => !is_recent,
+        };
         let partition = PartitionStatus {
             partition: id.partition,
             state,
             end: progress.map(|it| it.committed_end),
             source_end: progress.and_then(|it| it.source_end).max(of_round.map(|(end, _)| end)),
+            is_source_end_stale,
+            is_missing: false,
             lag_ms: (!topic.phase.is_sealed()).then_some(lag_ms),
             open_transactions: cut
                 .map(|it| it.aborted_transactions)
@@ -168,7 +186,6 @@ impl Reporter {
                     .map(|_| "the partition has no local leader".to_owned()),
             },
         };
-        let is_recent = of_round.map(|(_, at)| at).max(by_leader).is_some_and(|at| now.since(at) < RECENT);
         (partition, is_recent)
     }
 
@@ -189,7 +206,11 @@ impl Reporter {
             status.groups_in_use = completed.groups_in_use;
             status.some_groups_in_use = completed.some_groups_in_use;
         }
-        (status.fences, status.some_fences) = findings.fences.clone();
+        Listed { count: status.fences, names: status.some_fences } = findings.fences.clone();
+        Listed { count: status.local_acls, names: status.some_local_acls } = findings.local_acls.clone();
+        Listed { count: status.share_groups, names: status.some_share_groups } = findings.share_groups.clone();
+        status.obstacle.clone_from(&findings.obstacle);
+        status.is_source_damaged = findings.is_source_damaged;
         status.problems.clone_from(&findings.problems);
         status.promotion_wait = (status.partitions.promoting > 0)
             .then(|| findings.promotion_wait.clone().unwrap_or_else(|| "the next round".to_owned()));
@@ -228,7 +249,7 @@ impl Reporter {
         for problem in &status.problems {
             let (since, is_logged) = self.problems.entry(problem.clone()).or_insert((now, false));
             if now.since(*since) >= LOG_DELAY && !std::mem::replace(is_logged, true) {
-                tracing::warn!(mirror, "the mirror is falling behind: {problem}");
+                tracing::warn!(mirror, "the mirror has a problem: {problem}");
             }
         }
         if had_logged && status.problems.is_empty() && !status.is_finished {
@@ -258,6 +279,83 @@ impl Reporter {
     }
 }
 
+/// Returns true if the source's answer to a request at `asked_at` is its last word: no later round has failed, and the
+/// topic has not been sealed since.
+fn is_current(runner: &Runner, topic: &MirroredTopic, asked_at: Instant) -> bool {
+    let io = runner.mirroring.io();
+    let age = io.coarse_now().since(asked_at);
+    let is_after_sealing = match topic.phase {
+        Phase::Sealed { at_ms, .. } => io.wall_clock_ms() - age.as_millis() as i64 >= at_ms,
+        _ => true,
+    };
+    is_after_sealing && age < RECENT && asked_at >= runner.findings.borrow().ended_round_began
+        || planted!(MirrorReportsStaleEnd)
+}
+
+/// Returns the partitions that only the source has, as far as a round has read their ends.
+fn missing_partitions(
+    runner: &Runner,
+    image: &MetadataImage,
+    (topic_id, topic): (Uuid, &MirroredTopic),
+) -> Vec<PartitionStatus> {
+    let findings = runner.findings.borrow();
+    let copies = copied_partitions(image, topic_id);
+    let is_sealed = topic.phase.is_sealed();
+    let describe = |(id, (end, at)): (&PartitionId, &(i64, Instant))| PartitionStatus {
+        partition: id.partition,
+        state: match topic.phase {
+            Phase::Mirroring => State::Mirroring,
+            Phase::Promoting { .. } => State::Promoting,
+            Phase::Sealed { .. } => State::Writable,
+        },
+        end: Some(0),
+        source_end: Some(*end),
+        is_source_end_stale: !is_current(runner, topic, *at),
+        is_missing: true,
+        lag_ms: None,
+        open_transactions: 0,
+        skipped_offsets: 0,
+        cut: is_sealed.then_some(0),
+        stop: None,
+        problem: None,
+    };
+    ends_of(&findings.source_ends, topic_id).filter(|(id, _)| id.partition as usize >= copies).map(describe).collect()
+}
+
+/// Accounts for the records that a topic has only on the source: those beyond its cuts, or in partitions without a copy.
+fn add_source_only_records(
+    runner: &Runner,
+    image: &MetadataImage,
+    (topic_id, topic): (Uuid, &MirroredTopic),
+    partitions: &[PartitionStatus],
+    status: &mut MirrorStatus,
+    uncounted: &mut Listed,
+) {
+    let findings = runner.findings.borrow();
+    let on_source = findings.source_partitions.get(&topic_id).copied();
+    if !topic.phase.is_sealed() {
+        status.lag_offsets.take_if(|_| on_source > Some(copied_partitions(image, topic_id)));
+        return;
+    }
+    let name = &image.topics[&topic_id].name;
+    if on_source == Some(0) && findings.responded_at.is_some_and(|at| is_current(runner, topic, at)) {
+        return;
+    }
+    if on_source > Some(partitions.len()) {
+        uncounted.add(|| name.clone());
+    }
+    for it in partitions {
+        let stranded = it.source_end.zip(it.cut).map(|(end, cut)| end.saturating_sub(cut).max(0) as u64);
+        status.stranded_offsets = status.stranded_offsets.saturating_add(stranded.unwrap_or(0));
+        // After a divergence, the source also has other records below the cut.
+        let stop = &image.mirrors.position(PartitionId { topic_id, partition: it.partition }).stop;
+        let has_diverged = stop.as_ref().is_some_and(|stop| stop.reason == StopReason::Diverged);
+        if stranded.is_none() || it.is_source_end_stale || has_diverged || findings.diverged.contains(&topic_id) {
+            uncounted.add(|| format!("{name}-{}", it.partition));
+        }
+    }
+}
+
 fn add_partition(status: &mut MirrorStatus, topic: &str, partition: &PartitionStatus, is_recent: bool) {
     let counts = &mut status.partitions;
     *match partition.state {
@@ -269,7 +367,6 @@ fn add_partition(status: &mut MirrorStatus, topic: &str, partition: &PartitionSt
     } += 1;
     let beyond = |local: Option<i64>| Some(partition.source_end?.saturating_sub(local?).max(0) as u64);
     status.skipped_offsets = status.skipped_offsets.saturating_add(partition.skipped_offsets);
-    status.stranded_offsets = status.stranded_offsets.saturating_add(beyond(partition.cut).unwrap_or(0));
     if partition.lag_ms.is_some() {
         let lag = beyond(partition.end).filter(|_| is_recent && partition.state != State::Stopped);
         status.lag_offsets = status.lag_offsets.zip(lag).map(|(sum, lag)| sum.saturating_add(lag));

@@ -37,7 +37,7 @@ use super::names;
 use crate::log::PartitionId;
 use crate::log::partition::reader::ReadBounds;
 use crate::log::partition::tail::BatchCollector;
-use crate::log::producers::aborted::AbortedTransaction;
+use crate::log::producers::aborted::{AbortedTransaction, listed_for};
 
 /// The cache's size, in 64ths of the core's memory.
 const CACHE_SHARES: usize = 4;
@@ -218,7 +218,7 @@ impl RemoteReader {
             let last = chunks.last().and_then(|chunk| batches(chunk).flatten().last());
             let Some(end) = last.map(|batch| batch.last_offset() + 1) else { return Some((chunks, Vec::new(), false)) };
             let aborted = block.aborted.iter().filter(|it| it.first_offset < end && it.last_offset >= offset);
-            let aborted = aborted.map(|it| (it.producer_id, it.first_offset)).collect();
+            let aborted = listed_for(aborted, &chunks);
             (block.progress, block.last_use) =
                 (if end < block.to { Progress::PartlyRead } else { Progress::Finished }, now);
             Some((chunks, aborted, block.missed_offset.is_none() || end >= block.to))

@@ -14,6 +14,7 @@ use std::time::Duration;
 use engine_metadata::metadata::partitions::{IsrChange, NO_EPOCH};
 use engine_runtime::io::Instant;
 
+use super::catch_up::CatchUp;
 use super::lag::LagTracker;
 use super::lease::LeaderLease;
 use super::message::{Append, AppendError, AppendResponse};
@@ -93,6 +94,8 @@ struct Progress {
     /// True if the follower has reported that it cannot store the partition.
     has_storage_error: bool,
     lag: LagTracker,
+    /// Empty while the follower is in the ISR.
+    catch_up: CatchUp,
 }
 
 impl Progress {
@@ -112,6 +115,7 @@ impl Progress {
             excluded_until: Instant::default(),
             has_storage_error: false,
             lag: LagTracker::default(),
+            catch_up: CatchUp::default(),
         }
     }
 
@@ -293,6 +297,16 @@ impl Leader {
                 && !(is_only_electable && self.allows_unclean))
     }
 
+    pub(super) fn lowest_gaining_end(&self, now: Instant) -> Option<i64> {
+        let copying = self.followers.iter().filter(|it| !it.is_in_isr && !it.is_fenced);
+        copying.filter_map(|it| it.catch_up.end_if_gaining(now)).min()
+    }
+
+    /// Sends every follower a message, even if its log is complete.
+    pub(super) fn announce(&mut self) {
+        self.followers.iter_mut().for_each(|follower| follower.last_sent = None);
+    }
+
     pub(super) fn durable_end_of(&self, broker: i32) -> Option<i64> {
         self.followers.iter().find(|follower| follower.peer.broker == broker)?.durable_end
     }
@@ -396,6 +410,10 @@ impl Leader {
                 follower.has_storage_error &= follower.durable_end >= Some(*end) && *end < log.end;
                 follower.durable_end = follower.durable_end.max(Some(*end));
                 follower.update_lag(now, log.end);
+                match follower.is_in_isr {
+                    true => follower.catch_up = CatchUp::default(),
+                    false => follower.catch_up.on_acknowledged(now, *end, log.end),
+                }
             }
             AppendResponse::Mismatch(round, start, end, epochs) if *round == this_round => {
                 follower.restart_from(log.epochs.common_end(log.end, epochs, *end).max(*start).min(log.end));

@@ -10,6 +10,7 @@
 //! Rules cited as R and S come from the `replication` model, and K from the `compaction` model; see
 //! engine/docs/replication.md. Log start offsets above 0 (R19) are not modelled.
 
+mod catch_up;
 mod follower;
 mod lag;
 mod leader;
@@ -320,6 +321,19 @@ impl Replica {
     /// not responded in this leader epoch, only this epoch's records are counted, so the real lag may be higher.
     pub fn lag_of(&self, follower: i32, log: LogView<'_>) -> i64 {
         self.as_leader().map_or(0, |leader| log.end - leader.durable_end_of(follower).unwrap_or(leader.epoch_start))
+    }
+
+    /// Returns the lowest end offset of the followers that are outside the ISR and gain on this leader. They would have
+    /// to start again if compaction removed a tombstone or a marker from that offset on (compaction K11).
+    pub fn lowest_gaining_end(&self, now: Instant) -> Option<i64> {
+        self.as_leader()?.lowest_gaining_end(now)
+    }
+
+    /// Has the log's compaction bounds sent to every follower, even if it needs no records.
+    pub fn announce_bounds(&mut self) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.announce();
+        }
     }
 
     /// Returns true if this leader must be polled on a periodic timer tick, because it has data to send to followers or

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use engine_coordinator::coordinator;
+use engine_coordinator::fetching::Placeholders;
 use engine_coordinator::fetching::watch::{Marks, Slot, Watch};
 use engine_coordinator::fetching::{Observation, SessionCall, SessionReply};
 pub use engine_coordinator::sharing::partition::{Acknowledgement, AcquireMode, Acquired, RENEW, Span};
@@ -47,8 +48,9 @@ pub enum Request {
     PrepareReads(ReadPositions, Instant),
     /// Measures the lag of a consumer at each origin. This broker must lead the partitions.
     Lag(Vec<(PartitionId, LagOrigin)>),
-    /// Reports how far these mirrored partitions have got. This broker must lead them.
-    MirrorProgress(Vec<PartitionId>),
+    /// Reports how far these mirrored partitions have got. This broker must lead them. The second list is empty, or
+    /// has for each the offset up to which the stored group offsets allow its log start to advance (mirroring M6).
+    MirrorProgress(Vec<PartitionId>, Vec<i64>),
     /// Looks up the end offsets of leader epochs (OffsetForLeaderEpoch).
     EpochEnd(Vec<EpochEnd>),
     /// Reads the batches that another replica needs to repair a corrupt range.
@@ -364,12 +366,22 @@ pub struct ReadFrom {
     pub max_bytes: usize,
     /// True if a follower may serve the read (KIP-392).
     pub allow_follower: bool,
+    /// How the reader gets the offsets that have no record for it.
+    pub placeholders: Placeholders,
 }
 
 impl ReadFrom {
     /// Creates a leader-only read with no epoch checks.
     pub fn new(id: PartitionId, offset: i64, max_bytes: usize) -> ReadFrom {
-        ReadFrom { id, current_leader_epoch: -1, last_fetched_epoch: -1, offset, max_bytes, allow_follower: false }
+        ReadFrom {
+            id,
+            current_leader_epoch: -1,
+            last_fetched_epoch: -1,
+            offset,
+            max_bytes,
+            allow_follower: false,
+            placeholders: Placeholders::Stored,
+        }
     }
 }
 
@@ -647,6 +659,17 @@ pub struct ReplicaSpace {
     pub must_revert_copies: bool,
 }
 
+/// The place outside the cluster's disks that has the records of a partition too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Redundancy {
+    /// The remote store, once they are uploaded.
+    Tiered,
+    /// The source of a mirror.
+    Mirrored,
+    /// The cluster may have the only copy.
+    None,
+}
+
 /// Messages with which shard 0 manages the disk usage of all shards. Data directories are identified by index.
 #[derive(Debug)]
 pub enum DiskRequest {
@@ -672,11 +695,13 @@ pub enum DiskRequest {
     /// has used up its share and has a batch waiting to be appended.
     QuotaNeeded,
     /// Asks for the age of the shard's oldest deletable segment in these data directories.
-    Oldest(Vec<usize>),
+    Oldest(Vec<usize>, Redundancy),
     /// Asks the shard to delete its oldest segments.
     DeleteOldest {
         /// Indexes of the data directories in which to delete the oldest segments.
         data_dirs: Vec<usize>,
+        /// Selects the partitions.
+        redundancy: Redundancy,
         /// Cutoff time for deleting segments, in seconds since the Unix epoch. A segment that received records after
         /// this time is kept.
         newest_s: u32,
@@ -729,6 +754,8 @@ pub struct DirUsage {
     pub copy_bytes: u64,
     /// The space of other logs that will become free without the loss of a record. 0 unless detailed.
     pub reclaimable_bytes: u64,
+    /// The remaining space of the partitions that follow the source of a mirror. Only a detailed usage has it.
+    pub mirrored_bytes: u64,
     /// The size of the unfinished copy of a partition that is moving here from another data directory.
     pub staged_bytes: u64,
 }

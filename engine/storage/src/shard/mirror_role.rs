@@ -22,6 +22,12 @@ impl MirrorRole {
         MirrorRole { seal, is_writable }
     }
 
+    /// Returns false if the log has no reset marker at or above `offset`. The marker of the cut is the last one.
+    pub(super) fn may_have_reset_marker_from(&self, offset: i64) -> bool {
+        let cut = self.seal.and_then(|seal| seal.cut).filter(|_| self.is_writable);
+        cut.is_none_or(|cut| offset <= cut.reset_offset)
+    }
+
     /// Returns the offset at which a sealed log stops being a copy.
     pub(super) fn cut(&self, log: &Log) -> Option<i64> {
         let seal = self.seal?;

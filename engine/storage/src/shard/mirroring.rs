@@ -35,17 +35,21 @@ pub struct CopyReport {
     pub caught_up_at: RefCell<Option<Rc<Cell<Instant>>>>,
     /// The reason why the partition makes no progress, as a clause.
     pub problem: RefCell<Option<Rc<str>>>,
+    /// The source's log start offset before it gave the group offsets that are stored here (M6).
+    pub released_start: Cell<i64>,
 }
 
 /// Holds the reports of a shard's mirrored partitions.
 pub struct MirrorReports {
     context: Rc<ShardContext>,
     reports: RefCell<BTreeMap<PartitionId, Weak<CopyReport>>>,
+    /// True if the cluster has topics that are not copies. A copy then pauses near `--max-disk` (M25).
+    pub has_own_topics: Cell<bool>,
 }
 
 impl MirrorReports {
     pub(super) fn new(context: &Rc<ShardContext>) -> MirrorReports {
-        MirrorReports { context: context.clone(), reports: RefCell::default() }
+        MirrorReports { context: context.clone(), reports: RefCell::default(), has_own_topics: Cell::new(true) }
     }
 
     /// Returns a new report for a partition. It counts until it is dropped or replaced.
@@ -58,6 +62,12 @@ impl MirrorReports {
     /// Removes a partition's report.
     pub fn close(&self, id: PartitionId) {
         self.reports.borrow_mut().remove(&id);
+    }
+
+    pub(super) fn release_start(&self, id: PartitionId, start: i64) {
+        if let Some(report) = self.reports.borrow().get(&id).and_then(Weak::upgrade) {
+            report.released_start.update(|released| released.max(start));
+        }
     }
 
     pub(super) fn progress(&self, id: PartitionId) -> Option<MirrorProgress> {

@@ -577,7 +577,8 @@ impl Shard {
                 let lag = self.lag.clone();
                 io.spawn(Class::Background, async move { reply.send(Reply::Lag(lag.measure(offsets).await)) });
             }
-            Request::MirrorProgress(ids) => {
+            Request::MirrorProgress(ids, released_starts) => {
+                ids.iter().zip(released_starts).for_each(|(id, start)| self.mirror_reports.release_start(*id, start));
                 self.respond_per_part(ids, reply, |shard, id| shard.mirror_reports.progress(*id), Reply::MirrorProgress)
             }
             Request::EpochEnd(parts) => {

@@ -443,14 +443,17 @@ impl Partition {
     /// Validates a DeleteRecords `offset` (−1 means the high watermark) and returns the new log start offset.
     ///
     /// # Errors
-    /// `POLICY_VIOLATION` if the cleanup policy does not include `delete`, or the partition is mirrored;
+    /// `POLICY_VIOLATION` if the cleanup policy does not include `delete`, or the partition follows a source;
     /// `OFFSET_OUT_OF_RANGE` if the offset is beyond the high watermark; `NOT_LEADER_OR_FOLLOWER`.
     pub(crate) fn check_delete_offset(&self, offset: i64) -> Result<i64, ErrorCode> {
-        if !self.allows_delete || self.is_copy() {
+        if !self.allows_delete || self.is_mirroring() {
             return Err(ErrorCode::PolicyViolation);
         }
         let is_all = offset == -1 && self.check_offsets_available() == ErrorCode::None;
-        self.check_new_start(if is_all { self.high_watermark() } else { offset })
+        let start = self.check_new_start(if is_all { self.high_watermark() } else { offset })?;
+        // A log that is being sealed may need the space. It still has to report where its markers begin.
+        let cut = self.mirror.as_ref().filter(|_| self.is_copy()).and_then(|it| it.cut(&self.log.borrow()));
+        Ok(start.min(cut.unwrap_or(start)))
     }
 
     /// Validates `offset` as a new log start offset, ignoring the cleanup policy, and returns it.

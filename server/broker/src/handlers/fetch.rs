@@ -19,7 +19,7 @@ use engine_coordinator::fetching::subscription::Routing;
 use engine_coordinator::fetching::watch::Slot;
 use engine_coordinator::fetching::{
     self as fetch_session, Fetch, FetchEntry, FetchParams, FetchResultSummary, FetchSessionRequest, Finished,
-    NO_SESSION, PartitionKey, PartitionOffsets, ReadMode, TopicKey,
+    NO_SESSION, PartitionKey, PartitionOffsets, Placeholders, ReadMode, TopicKey,
 };
 use engine_metadata::metadata::image::{LocalImage, MetadataImage};
 use engine_runtime::io::{Instant, YieldBudget};
@@ -166,6 +166,7 @@ fn session_request(request: &FetchRequest<'_>, context: &RequestContext) -> Fetc
     let mode = ReadMode {
         read_committed: request.isolation_level == 1,
         allow_follower: context.version >= FOLLOWER_FETCH_VERSION,
+        placeholders: placeholders_for(context, request.session_epoch),
     };
     FetchSessionRequest { session_id: request.session_id, epoch, by_id, mode, requested: wanted, forgotten }
 }
@@ -637,10 +638,24 @@ fn follower_in_rack(rack: &str, broker: &Broker, image: &MetadataImage, id: Part
     state.isr.iter().copied().find(|id| is_far && is_in_rack(id) && !image.is_fenced(*id))
 }
 
+/// Chooses the form that the clients with this kind of request handle correctly (mirroring M17).
+///
+/// kafka-go and kafka-python 2.0 deliver a marker as a record, and fail on a response without records. Both use old
+/// versions without a session. KafkaJS, at version 11, skips a marker but does not advance over a filler.
+fn placeholders_for(context: &RequestContext, session_epoch: i32) -> Placeholders {
+    match context.version {
+        _ if context.client_id() == engine::mirror::CLIENT_ID => Placeholders::Stored,
+        ..=10 if session_epoch == fetch_session::LAST_EPOCH => Placeholders::Omitted,
+        ..=11 => Placeholders::Stored,
+        _ => Placeholders::Fillers,
+    }
+}
+
 fn read_from(id: PartitionId, wanted: &FetchParams, mode: ReadMode) -> ReadFrom {
     ReadFrom {
         id,
         allow_follower: mode.allow_follower,
+        placeholders: mode.placeholders,
         current_leader_epoch: wanted.current_leader_epoch,
         last_fetched_epoch: wanted.last_fetched_epoch,
         offset: wanted.offset,

@@ -36,7 +36,7 @@ const GAUGES: [(&str, &str, ValueOf); 9] = [
     (
         "corelog_mirror_stranded_offsets",
         "Offsets that the source is known to have beyond the point at which their partitions became writable here.",
-        |status| Some(status.stranded_offsets as f64),
+        |status| Some(status.stranded_offsets as f64).filter(|offsets| *offsets > 0.0 || status.uncounted == 0),
     ),
     ("corelog_mirror_ignored_topics", "Topics of the source that match the mirror, but are not copied.", |status| {
         Some(status.ignored_topics as f64)

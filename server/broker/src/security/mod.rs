@@ -11,6 +11,7 @@ pub mod authorizer;
 pub mod caller;
 pub mod certificates;
 pub mod controller_listener;
+pub(crate) mod ineffective_acls;
 pub mod jaas;
 pub mod listener;
 mod local_peers;

@@ -90,6 +90,7 @@ pub(crate) fn storage_faults(cores: &[Arc<CoreStats>], data_dirs: &[PathBuf]) ->
         full_dirs: full_for(FullReason::Disk),
         dirs_at_max_disk: full_for(FullReason::MaxDisk),
         is_copy_paused: sum(|core| &core.dirs.is_copy_paused) > 0,
+        restarted_copies: cores.iter().map(|core| core.housekeeping.restarted_copies.get()).sum(),
         corrupt_ranges: sum(|core| &core.housekeeping.corrupt_ranges),
         stalled_uploads: sum(|core| &core.remote.stalled_partitions),
         stalled_dead_letters: sum(|core| &core.dead_letters.stalled_partitions),

@@ -77,6 +77,8 @@ pub struct StorageFaults {
     pub dirs_at_max_disk: Vec<String>,
     /// True if `--max-disk` pauses the copying of a new replica to this broker.
     pub is_copy_paused: bool,
+    /// How often the broker has begun the copy of a compacted partition again, since it started.
+    pub restarted_copies: u64,
     /// The ranges of records with wrong checksums that no other replica could repair.
     pub corrupt_ranges: u64,
     /// The partitions whose uploads to the remote store fail or are frozen.

@@ -20,6 +20,7 @@ use super::history::{History, RecordId};
 use super::membership::{CLASSIC_GROUP, CONSUMER_GROUP, GROUPS, Membership, STREAMS_GROUP};
 use super::producers::BULK_VALUE_BYTES;
 use super::workload::{EARLIEST, Phase, Target, Workload, record_ids, require};
+use crate::aborts::Aborts;
 use crate::clients::error;
 use crate::connection::ConnectionLost;
 use crate::replicated::{Router, ms};
@@ -100,24 +101,21 @@ fn check_partition(
         code if code.retriable() && code != ErrorCode::CorruptMessage => return Fetched::Failed,
         code => panic!("{} returned {code:?} at offset {offset}", history.name(id)),
     }
-    let mut aborted: BTreeSet<_> =
-        data.aborted_transactions.iter().flatten().map(|it| (it.producer_id, it.first_offset)).collect();
+    let mut aborts = Aborts::of(data);
     let bytes: Vec<u8> = data.records.iter().flat_map(Records::slices).collect::<Vec<_>>().concat();
     let mut records = BTreeMap::new();
     let first = first_required_offset(&history, (id, offset), &bytes, workload.is_mirror.get(), workload.now_ms());
     let mut next = offset;
     for batch in batches(&bytes).map(|batch| batch.expect("the batch is complete")) {
         next = batch.last_offset() + 1;
-        let begun = (batch.producer_id(), 0)..=(batch.producer_id(), batch.last_offset());
-        let is_aborted = batch.attributes().is_transactional() && aborted.range(begun.clone()).next().is_some();
+        let is_delivered = aborts.delivers(&batch);
         if batch.attributes().is_control() {
-            aborted.retain(|transaction| !begun.contains(transaction));
             // Compaction can leave a control batch empty.
             let marker = (batch.record_count() > 0).then(|| parse_marker(&batch).expect("the marker decodes"));
             if marker.flatten().is_some_and(|marker| marker.committed) {
                 history.observe_commit_marker(id, batch.base_offset(), batch.producer_id());
             }
-        } else if !is_aborted {
+        } else if is_delivered {
             records.extend(record_ids(&batch).into_iter().filter(|(at, _)| *at >= offset));
         }
     }

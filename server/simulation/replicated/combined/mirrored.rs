@@ -254,7 +254,12 @@ async fn create(workload: Rc<Workload>, mut router: Router) {
     let rate = router.rng.one_in(4).then_some(50_000);
     let settings = MirrorSettings { rate, ..settings(&TOPICS.join("|")) };
     while !image_of(&workload).is_ok_and(|image| image.mirrors.all.contains_key(MIRROR)) {
-        act(&mut router, Action::Create { settings: settings.clone(), is_dry_run: false }).await.ok();
+        act(
+            &mut router,
+            Action::Create { settings: settings.clone(), excluded_topics: String::new(), is_dry_run: false },
+        )
+        .await
+        .ok();
         router.back_off().await;
     }
 }
@@ -282,7 +287,10 @@ fn stopped_topics(workload: &Workload) -> Result<BTreeSet<String>, ConnectionLos
 async fn set_paused(workload: &Workload, router: &mut Router, is_paused: bool) -> Result<(), ConnectionLost> {
     let before = image_of(workload)?.mirrors.all.get(MIRROR).ok_or(ConnectionLost)?.settings.clone();
     let after = MirrorSettings { is_paused, ..before.clone() };
-    act(router, Action::Alter { before, after, retries: false }).await?.map(drop).map_err(|_| ConnectionLost)
+    act(router, Action::Alter { before, after, retries: false, excluded_topics: None })
+        .await?
+        .map(drop)
+        .map_err(|_| ConnectionLost)
 }
 
 /// Moves, tiers, pauses and resyncs the copies while faults are active.
@@ -368,7 +376,9 @@ async fn promote(workload: Rc<Workload>, mut router: Router) {
         }
         let after = settings_for_promotion(&status.settings, &stopped);
         if after != status.settings {
-            act(router, Action::Alter { before: status.settings, after, retries: false }).await?.ok();
+            act(router, Action::Alter { before: status.settings, after, retries: false, excluded_topics: None })
+                .await?
+                .ok();
         } else if !stopped.is_empty() {
             act(router, Action::CancelPromotion).await?.ok();
             act(router, Action::Resync { topics: stopped, is_dry_run: false }).await?.ok();

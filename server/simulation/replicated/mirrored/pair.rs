@@ -49,6 +49,9 @@ use crate::replicated::{Router, addresses, broker_options, cluster_of, load, ms}
 
 /// The topic of most scenarios. Every topic has one partition.
 pub(super) const TOPIC: &str = "orders";
+/// The topic to which the group writes its results.
+pub(super) const OUTPUT: &str = "invoices";
+pub(super) const BULK: &str = "bulk";
 const GROUP: &str = "billing";
 const TRANSACTIONAL_ID: &str = "checkout";
 /// A producer id and its epoch.
@@ -158,15 +161,25 @@ impl Side {
     }
 
     pub(super) fn delete_topic(&self) {
-        self.retry("a deletion", async |router| {
-            let topic_names = vec![TOPIC.into()];
+        self.delete(TOPIC);
+    }
+
+    pub(super) fn delete(&self, topic: &'static str) {
+        self.retry("a deletion", async move |router| {
+            let topic_names = vec![topic.into()];
             let request = DeleteTopicsRequest { topic_names, timeout_ms: 2_500, ..Default::default() };
             router.request_any(request, 5).await.map(drop)
         });
     }
 
     pub(super) fn set_config(&self, name: &'static str, value: &'static str) {
-        self.retry("a config", async move |router| load::set_config(router, TOPIC_RESOURCE, TOPIC, name, value).await);
+        self.set_config_of(TOPIC, name, value);
+    }
+
+    pub(super) fn set_config_of(&self, topic: &'static str, name: &'static str, value: &'static str) {
+        self.retry("a config", async move |router| load::set_config(router, TOPIC_RESOURCE, topic, name, value).await);
+        // Every node has applied the change by then.
+        self.cluster.world.run_for(ms(50));
     }
 
     /// Waits until [`TOPIC`] has these replicas, all are in sync, and the first leads.
@@ -280,9 +293,13 @@ impl Side {
         })
     }
 
-    pub(super) fn commit_offset(&self, committed_offset: i64) {
+    pub(super) fn commit_offset(&self, offset: i64) {
+        self.commit_in(TOPIC, offset);
+    }
+
+    pub(super) fn commit_in(&self, topic: &'static str, committed_offset: i64) {
         let partitions = vec![OffsetCommitRequestPartition { committed_offset, ..Default::default() }];
-        let topics = vec![OffsetCommitRequestTopic { name: TOPIC.into(), partitions, ..Default::default() }];
+        let topics = vec![OffsetCommitRequestTopic { name: topic.into(), partitions, ..Default::default() }];
         let request = OffsetCommitRequest {
             group_id: GROUP.into(),
             generation_id_or_member_epoch: -1,
@@ -319,7 +336,11 @@ impl Side {
 
     /// Returns the group's offset in [`TOPIC`], or −1.
     pub(super) fn committed_offset(&self) -> i64 {
-        let topics = Some(vec![OffsetFetchRequestTopic { name: TOPIC.into(), partition_indexes: vec![0] }]);
+        self.committed_in(TOPIC)
+    }
+
+    pub(super) fn committed_in(&self, topic: &'static str) -> i64 {
+        let topics = Some(vec![OffsetFetchRequestTopic { name: topic.into(), partition_indexes: vec![0] }]);
         let request = OffsetFetchRequest { group_id: GROUP.into(), topics, ..Default::default() };
         self.retry("a committed offset", async move |router| {
             let reply = router.request_coordinator(GROUP, &request, 7).await?;
@@ -337,9 +358,13 @@ impl Side {
         })
     }
 
-    /// Reads the whole log.
+    pub(super) fn offsets(&self, topic: &'static str) -> Range<i64> {
+        self.list_offset(topic, -2)..self.list_offset(topic, -1)
+    }
+
+    /// Reads the whole log. This version of Fetch returns the reset markers.
     pub(super) fn read(&self, topic: &'static str) -> ReadLog {
-        let offsets = self.list_offset(topic, -2)..self.list_offset(topic, -1);
+        let offsets = self.offsets(topic);
         let mut log = ReadLog { stable_end: offsets.end, offsets, batches: BTreeMap::new(), aborted: Vec::new() };
         let mut next = log.offsets.start;
         while next < log.offsets.end {
@@ -347,7 +372,7 @@ impl Side {
             let topics = vec![FetchTopic { topic: topic.into(), partitions: vec![partition], ..Default::default() }];
             let isolation_level = (next < log.stable_end).into();
             let request = FetchRequest { isolation_level, topics, ..Default::default() };
-            let found = self.ask_leader(topic, (request, 12), |reply| {
+            let found = self.ask_leader(topic, (request, 11), |reply| {
                 let response: FetchResponse<'_> = reply.message();
                 let data = &response.responses[0].partitions[0];
                 let aborted = Vec::from_iter(data.aborted_transactions.iter().flatten().map(|it| it.first_offset));
@@ -379,13 +404,18 @@ impl Side {
     }
 
     pub(super) fn create_mirror(&self, settings: MirrorSettings) {
-        self.act(Action::Create { settings, is_dry_run: false });
+        self.act(Action::Create { settings, excluded_topics: String::new(), is_dry_run: false });
     }
 
     pub(super) fn set_paused(&self, is_paused: bool) {
         let image = newest_image(&self.cluster).expect("a broker runs");
         let before = image.mirrors.all[MIRROR].settings.clone();
-        self.act(Action::Alter { after: MirrorSettings { is_paused, ..before.clone() }, before, retries: false });
+        self.act(Action::Alter {
+            after: MirrorSettings { is_paused, ..before.clone() },
+            before,
+            retries: false,
+            excluded_topics: None,
+        });
     }
 
     /// Waits until the mirror's status meets `condition`.
@@ -460,6 +490,10 @@ impl Pair {
         pair.mirror.create_mirror(settings(".*"));
         pair.assert_equal(TOPIC);
         pair
+    }
+
+    pub(super) fn reversed(self) -> Pair {
+        Pair { source: self.mirror, mirror: self.source, world: self.world }
     }
 
     /// Checks that the copy of `topic` soon equals the source.

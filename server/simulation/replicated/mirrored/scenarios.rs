@@ -11,12 +11,9 @@ use wire::protocol::messages::offset_for_leader_epoch::{
 };
 use wire::protocol::messages::write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest};
 
-use super::pair::{Pair, Side, TOPIC, require};
+use super::pair::{BULK, OUTPUT, Pair, Side, TOPIC, require};
 use super::settings;
 use crate::replicated::ms;
-
-const OUTPUT: &str = "invoices";
-const BULK: &str = "bulk";
 
 macro_rules! scenarios {
     ($($name:ident,)*) => {
@@ -280,7 +277,12 @@ fn fail_over_only_the_output() {
     pair.world.run_for(ms(15_000));
     assert_eq!(pair.mirror.committed_offset(), 3, "the offset is ahead of the output");
     pair.mirror.wait_for("a problem", |status| status.problems.iter().any(|it| it.contains("has failed over")));
-    pair.mirror.act(Action::Alter { before: settings(".*"), after: settings(TOPIC), retries: false });
+    pair.mirror.act(Action::Alter {
+        before: settings(".*"),
+        after: settings(TOPIC),
+        retries: false,
+        excluded_topics: None,
+    });
     pair.mirror.sync();
     assert_eq!(pair.mirror.committed_offset(), 7);
 }
@@ -296,18 +298,19 @@ fn restart_with_old_offsets() {
     assert!(pair.mirror.status().offsets_age_ms >= before, "the age has started again");
 }
 
-/// M24: a copy is missing its first records, as after a deletion by `--max-disk`.
+/// M19: the old source has deleted records before it was attached, as its retention does.
 fn start_after_the_source() {
     let pair = Pair::in_sync(&[]);
     pair.mirror.fail_over();
     assert_eq!(pair.source.delete_records(4), ErrorCode::None);
     pair.source.set_config("read.only", "true");
-    let pair = Pair { source: pair.mirror, mirror: pair.source, world: pair.world };
+    let pair = pair.reversed();
     pair.mirror.create_mirror(settings(".*"));
     pair.mirror.act(Action::Attach { topics: vec![TOPIC.to_owned()], is_dry_run: false });
-    pair.mirror.wait_for("a problem", |status| status.problems.iter().any(|it| it.contains("has deleted records")));
-    pair.source.delete_records(6);
-    pair.mirror.wait_for("the end of the problem", |status| status.problems.is_empty());
+    pair.mirror.sync();
+    assert_eq!(pair.mirror.status().problems, [""; 0]);
+    pair.mirror.act(Action::Promote { topics: None, needs_fence: false });
+    pair.mirror.wait_until_writable();
 }
 
 /// M15: a group that has moved keeps its own offset.
@@ -435,7 +438,7 @@ pub(crate) fn fail_back() {
         pair.mirror.produce(5);
         pair.source.set_config("read.only", "true");
         pair.mirror.wait_for("the stranded offsets", move |status| status.stranded_offsets == stranded as u64);
-        let pair = Pair { source: pair.mirror, mirror: pair.source, world: pair.world };
+        let pair = pair.reversed();
         pair.mirror.create_mirror(settings(".*"));
         let topics = vec![TOPIC.to_owned()];
         let outcome = pair.mirror.act(Action::Attach { topics: topics.clone(), is_dry_run: false });

@@ -226,9 +226,20 @@ impl<'f> Partition<'f> {
             Some(Obstacle::CopyPaused) => {
                 format!("Node {node} has paused the copy, which would make --max-disk delete records.")
             }
-            None => format!("Node {node} is catching up{}.", self.progress(*node)),
+            None => format!("Node {node} is catching up{}.{}", self.progress(*node), self.restarts(*node)),
         };
         replicas.iter().map(reason).collect()
+    }
+
+    /// Returns a sentence about the copies that `node` has begun again, after a space, or nothing.
+    fn restarts(self, node: i32) -> String {
+        match self.facts.nodes.get(&node).map_or(0, |it| it.faults.restarted_copies) {
+            0 => String::new(),
+            count => format!(
+                " Restarts of its copies of compacted partitions: {count}. A copy starts again if it falls behind for \
+                 longer than delete.retention.ms."
+            ),
+        }
     }
 
     /// Adds the steps that bring the first blocked one of `replicas` back, or else the step of waiting.

@@ -347,6 +347,8 @@ fn mirrored(states: &[State]) -> Facts {
         state: *state,
         end: None,
         source_end: None,
+        is_source_end_stale: false,
+        is_missing: false,
         lag_ms: None,
         open_transactions: 0,
         skipped_offsets: 0,

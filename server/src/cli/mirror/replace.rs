@@ -54,7 +54,8 @@ impl Replacement {
             match ignored_because.filter(|_| !is_read_only) {
                 Some(reason) => {
                     let refusal = format!("It needs read.only=true on this cluster. It is ignored because {reason}");
-                    plan.refused.push(TopicOutcome { topic, offsets: None, refusal: Some(with_period(&refusal)) });
+                    let refusal = Some(with_period(&refusal));
+                    plan.refused.push(TopicOutcome { topic, offsets: None, stranded_offsets: None, refusal });
                 }
                 None => names.push(topic),
             }
@@ -63,7 +64,7 @@ impl Replacement {
         let mut result = Outcomes { accepted: Vec::new(), refused: plan.refused.clone() };
         let mut failure = None;
         if !plan.accepted.is_empty() {
-            client.say(&self.render_plan(name, &plan));
+            client.say(&self.render_plan(&status, &plan));
             if confirm.confirm(&self.question(&plan.accepted))? {
                 let names = Vec::from_iter(plan.accepted.iter().map(|it| it.topic.clone()));
                 failure = self.send(&admin, name, &names, false, &mut result).err();
@@ -111,7 +112,8 @@ impl Replacement {
         sent
     }
 
-    fn render_plan(self, mirror: &str, plan: &Outcomes) -> String {
+    fn render_plan(self, status: &MirrorStatus, plan: &Outcomes) -> String {
+        let mirror = &status.name;
         let (steps, column) = match self {
             Replacement::Resync => (
                 "delete these topics on this cluster, with their records and group offsets\n  - copy them again from \
@@ -122,13 +124,18 @@ impl Replacement {
                 ("keep the records of these topics\n  - copy the later records from the source", "OFFSETS TO KEEP")
             }
         };
-        let rows = plan.accepted.iter().map(|it| [it.topic.clone(), or_unknown(it.offsets)]);
-        let mut parts = vec![format!("Plan for mirror {mirror}:\n  - {steps}"), short_table(["TOPIC", column], rows)];
+        let rows =
+            plan.accepted.iter().map(|it| [it.topic.clone(), or_unknown(it.offsets), or_unknown(it.stranded_offsets)]);
+        let table = short_table(["TOPIC", column, "NOT ON THE SOURCE"], rows);
+        let mut parts = vec![format!("Plan for mirror {mirror}:\n  - {steps}"), table];
         if !plan.refused.is_empty() {
             parts.push(Vec::from_iter(plan.refused.iter().map(describe_refusal)).join("\n"));
         }
         if self == Replacement::Resync {
             parts.push("Warning: records that only this cluster has are lost. Save them first.".to_owned());
+            let warning = "Warning: the source has lost its history. After the resync, the mirror copies its ACLs, configs \
+                           and group offsets again, and removes those that the source has lost.";
+            parts.extend(status.is_source_damaged.then(|| warning.to_owned()));
         }
         parts.join("\n\n") + "\n"
     }
@@ -137,7 +144,14 @@ impl Replacement {
         let amount = count(topics.len(), "topic");
         let records = max_records(topics.iter().map(|it| it.offsets).sum());
         match self {
-            Replacement::Resync => format!("Delete {amount} with {records}, and copy from the source again?"),
+            Replacement::Resync => {
+                let stranded = match topics.iter().map(|it| it.stranded_offsets).sum::<Option<u64>>() {
+                    Some(0) => String::new(),
+                    Some(offsets) => format!(" The source has never had {}.", count(offsets, "offset")),
+                    None => " The records that the source does not have could not be counted.".to_owned(),
+                };
+                format!("Delete {amount} with {records}, and copy from the source again?{stranded}")
+            }
             Replacement::Attach => format!("Attach {amount}?"),
         }
     }

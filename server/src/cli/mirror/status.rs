@@ -27,7 +27,7 @@ struct Report {
     topic_details: Option<Vec<TopicStatus>>,
 }
 
-/// Prints one mirror, or all. Returns the exit status 3 if one has a problem or a stopped partition.
+/// Prints one mirror, or all. Returns the exit status 3 unless each is known to be complete or working.
 pub(super) fn show(client: &ClientArgs, name: Option<&str>, lists_partitions: bool) -> Outcome {
     let admin = client.connect()?;
     let detailed = |name: &str| {
@@ -47,7 +47,10 @@ pub(super) fn show(client: &ClientArgs, name: Option<&str>, lists_partitions: bo
             () => render_overview(reports),
         }),
     }
-    health(reports.iter().all(|it| it.status.problems.is_empty() && it.status.partitions.stopped == 0))
+    let is_clear = |it: &MirrorStatus| {
+        it.problems.is_empty() && it.partitions.stopped == 0 && it.stranded_offsets == 0 && it.uncounted == 0
+    };
+    health(reports.iter().all(|it| is_clear(&it.status)))
 }
 
 pub(super) fn total(PartitionCounts { writable, mirroring, promoting, sealing, stopped }: PartitionCounts) -> usize {
@@ -158,7 +161,7 @@ fn render_details(Report { status, topic_details }: &Report, lists_partitions: b
             count(total(status.partitions), "partition"),
             status.source_cluster_id
         ),
-        describe_settings(&status.settings),
+        describe_settings(&status.settings, &status.excluded_topics),
     ];
     if !status.is_finished {
         let [_, behind] = mirror_lag_cells(status);
@@ -200,15 +203,18 @@ fn partition_table(status: &MirrorStatus, topics: &[&TopicStatus]) -> String {
         let offset = |offset: Option<i64>| offset.map_or(UNKNOWN.to_owned(), number);
         let skipped = (it.skipped_offsets > 0).then(|| count(it.skipped_offsets, "skipped offset"));
         let stop = it.stop.as_ref().map(|stop| stop.detail.clone());
+        let missing = it.is_missing.then(|| "only the source has this partition".to_owned());
+        let stale_end = it.source_end.filter(|_| it.is_source_end_stale);
+        let last_known = stale_end.map(|end| format!("the source's last known end is {}", number(end)));
         [
             format!("{}-{}", topic.name, it.partition),
             state_name(it.state).to_owned(),
             offset(it.end),
-            offset(it.source_end),
+            offset(it.source_end.filter(|_| !it.is_source_end_stale)),
             lag,
             behind,
             or_dash(it.cut.map(number)),
-            Vec::from_iter([stop, it.problem.clone(), skipped].into_iter().flatten()).join("; "),
+            Vec::from_iter([missing, stop, it.problem.clone(), skipped, last_known].into_iter().flatten()).join("; "),
         ]
     };
     let rows = topics.iter().flat_map(|topic| topic.partitions.iter().map(move |partition| row(topic, partition)));
@@ -240,13 +246,44 @@ fn notes(status: &MirrorStatus) -> Vec<String> {
             count(status.stranded_offsets, "stranded offset")
         ));
     }
+    if status.uncounted > 0 {
+        notes.push(format!(
+            "The source may have stranded records in {}. They are not counted, because the source does not respond, has \
+             another history, or has topics without a copy.",
+            some_of(&status.some_uncounted, status.uncounted)
+        ));
+    }
     notes.extend(describe_groups_in_use(status));
-    notes.extend(describe_fences(status).filter(|_| !status.is_finished));
+    notes.extend(describe_share_groups(status));
+    notes.extend(describe_acls(status).filter(|_| !status.is_finished));
     notes
 }
 
+/// Warns of the share groups that match `--groups`.
+pub(super) fn describe_share_groups(status: &MirrorStatus) -> Option<String> {
+    (status.share_groups > 0).then(|| {
+        format!(
+            "Warning: the state of share groups is not copied: {}. Here such a group skips its waiting records, unless \
+             you first set its offsets or its share.auto.offset.reset.",
+            some_of(&status.some_share_groups, status.share_groups)
+        )
+    })
+}
+
+/// Returns the warnings about the ACLs in which this cluster differs from the source.
+pub(super) fn describe_acls(status: &MirrorStatus) -> impl Iterator<Item = String> {
+    let local = (status.local_acls > 0 && status.settings.copies_acls).then(|| {
+        format!(
+            "Warning: these ACLs allow access to copies, but the source does not have them: {}. The mirror removes only \
+             the ACLs that it has added. To revoke one here, run `corelog acl delete`.",
+            some_of(&status.some_local_acls, status.local_acls)
+        )
+    });
+    describe_fences(status).into_iter().chain(local)
+}
+
 /// Warns of the ACLs that the mirror cannot tell from a fence.
-pub(super) fn describe_fences(status: &MirrorStatus) -> Option<String> {
+fn describe_fences(status: &MirrorStatus) -> Option<String> {
     (status.fences > 0 && status.settings.copies_acls).then(|| {
         format!(
             "Warning: the source denies Write to User:* on these topics: {}. The mirror takes such an ACL for a fence, \
@@ -256,9 +293,10 @@ pub(super) fn describe_fences(status: &MirrorStatus) -> Option<String> {
     })
 }
 
-pub(super) fn describe_settings(settings: &MirrorSettings) -> String {
+pub(super) fn describe_settings(settings: &MirrorSettings, excluded_topics: &str) -> String {
+    let exception = if excluded_topics.is_empty() { String::new() } else { format!(", except '{excluded_topics}'") };
     format!(
-        "Topics: '{}'. Groups: {}. ACLs: {}. Rate: {}.",
+        "Topics: '{}'{exception}. Groups: {}. ACLs: {}. Rate: {}.",
         settings.topics,
         settings.groups.as_ref().map_or("none".to_owned(), |groups| format!("'{groups}'")),
         if settings.copies_acls { "copied" } else { "not copied" },
@@ -343,6 +381,8 @@ mod tests {
             state: State::Mirroring,
             end: Some(7),
             source_end: Some(7),
+            is_source_end_stale: true,
+            is_missing: false,
             lag_ms: Some(60_000),
             open_transactions: 0,
             skipped_offsets: 0,

@@ -11,13 +11,13 @@ use serde::Serialize;
 use serde_json::json;
 
 use super::status::{self, last_known_lag, or_unknown};
-use super::{Selection, describe_wait, has_state, is_copy, obstacles, short_table, some_of};
+use super::{Selection, describe_wait, has_state, is_copy, matching, obstacles, short_table, some_of};
 use crate::admin::AdminClient;
 use crate::admin::clock::now;
 use crate::cli::args::{ClientArgs, ConfirmArgs};
 use crate::cli::interrupt::Interrupt;
 use crate::cli::operations::Progress;
-use crate::cli::outcome::{Failure, Outcome, SUCCESS};
+use crate::cli::outcome::{Failure, Outcome, SUCCESS, health};
 use crate::cli::output::{DRY_RUN, count, number, or_dash, table};
 
 /// How long the status may take to show a promotion that has begun.
@@ -53,13 +53,25 @@ struct Report {
     mirror: MirrorStatus,
     /// The selected topics, as they were last seen.
     topics: Vec<TopicStatus>,
+    /// The selected topics of the source that have no copy.
+    missing_topics: Vec<String>,
 }
 
 impl Report {
     /// Reads the state before the change.
     fn read(admin: &AdminClient, selection: &Selection, confirm: ConfirmArgs) -> Result<Report, Failure> {
         let (mirror, topics) = admin.mirror_with_topics(&selection.name)?;
-        Ok(Report { dry_run: confirm.dry_run, mirror, topics: selection.apply(topics)? })
+        let ignored = Vec::from_iter(topics.iter().filter(|topic| topic.ignored_because.is_some()).cloned());
+        let ignored =
+            matching(&selection.name, ignored, selection.topics.as_deref().unwrap_or(".*")).unwrap_or_default();
+        let missing_topics = ignored.into_iter().map(|topic| topic.name).collect();
+        Ok(Report { dry_run: confirm.dry_run, mirror, topics: selection.apply(topics)?, missing_topics })
+    }
+
+    /// Returns the selected topics and partitions that only the source has.
+    fn missing(&self) -> Vec<String> {
+        let partitions = self.partitions().filter(|(_, it)| it.is_missing).map(|(name, _)| name);
+        self.missing_topics.iter().cloned().chain(partitions).collect()
     }
 
     fn partitions(&self) -> impl Iterator<Item = (String, &PartitionStatus)> {
@@ -216,7 +228,7 @@ fn render_promotion_plan(report: &Report, args: &PromoteArgs) -> String {
         let skipped = count(status.skipped_offsets, "offset");
         parts.push(format!("Warning: the source has deleted {skipped} before they were copied."));
     }
-    parts.extend(status::describe_fences(status));
+    parts.extend(status::describe_acls(status).chain(status::describe_share_groups(status)));
     parts.extend(obstacles(status));
     parts.extend(status::describe_ignored(status).filter(|_| args.selection.topics.is_none()));
     parts.join("\n\n") + "\n"
@@ -247,7 +259,7 @@ pub(super) fn fail_over(client: &ClientArgs, selection: &Selection, confirm: Con
     }
     if confirm.dry_run {
         client.print(&report, |_| DRY_RUN.to_owned());
-        return SUCCESS;
+        return health(report.missing().is_empty());
     }
     let hint = format!("The failover continues. Follow it with `corelog mirror status {name} --partitions`.");
     report.follow(&admin, selection, &hint, |_| Ok(()))?;
@@ -280,14 +292,24 @@ fn render_failover_plan(report: &Report) -> String {
         report.amount(),
         status.name
     )];
-    parts.push(match rows.is_empty() {
-        true => "No partition had a lag or an open transaction when the source last responded.".to_owned(),
-        false => table(["PARTITION", "LAST KNOWN LAG", "BEHIND", "OPEN TRANSACTIONS"], rows),
-    });
+    let missing = report.missing();
+    if !rows.is_empty() {
+        parts.push(table(["PARTITION", "LAST KNOWN LAG", "BEHIND", "OPEN TRANSACTIONS"], rows));
+    } else if missing.is_empty() {
+        parts.push("No partition had a lag or an open transaction when the source last responded.".to_owned());
+    }
+    if !missing.is_empty() {
+        parts.push(format!(
+            "Warning: this cluster has no copy of {}. All their records stay on the source, and are not counted.",
+            some_of(&missing, missing.len())
+        ));
+    }
+    parts.extend(obstacles(status));
     let silence = status::age(status.source_silent_ms);
-    let mut facts =
-        vec![format!("The source has been silent for at least {silence}. Its later records are not counted.")];
-    if status.lag_offsets.is_some() {
+    let mut facts = vec![format!(
+        "The source has been silent for at least {silence}. Its later records, partitions and topics are not counted."
+    )];
+    if status.lag_offsets.is_some() && !status.is_source_damaged {
         facts.push(format!("While the source is available, `corelog mirror promote {}` loses nothing.", status.name));
     }
     if status.settings.groups.is_some() {
@@ -296,7 +318,7 @@ fn render_failover_plan(report: &Report) -> String {
             _ => format!("The copied group offsets are {} old.", status::age(status.offsets_age_ms)),
         });
     }
-    facts.extend(status::describe_fences(status));
+    facts.extend(status::describe_acls(status).chain(status::describe_share_groups(status)));
     parts.extend([facts.join("\n"), FAILOVER_WARNINGS.to_owned()]);
     parts.join("\n\n") + "\n"
 }

@@ -102,7 +102,7 @@ pub(super) fn run(client: &ClientArgs, selection: &Selection) -> Outcome {
         let ignored = status::describe_ignored(&mirror).filter(|_| selection.topics.is_none());
         Vec::from_iter(render(report, &selection.name).into_iter().chain(ignored)).join("\n")
     });
-    health(is_identical)
+    health(is_identical && (selection.topics.is_some() || mirror.ignored_topics == 0))
 }
 
 fn render(report: &Report<'_>, mirror: &str) -> Vec<String> {
@@ -142,6 +142,9 @@ struct Verifier<'a> {
 
 impl Verifier<'_> {
     fn compare(&self, topic: &TopicStatus, partition: &PartitionStatus) -> AdminResult<Verdict> {
+        if partition.is_missing {
+            return Err(AdminError::new(ErrorKind::Conflict, "Only the source has the partition"));
+        }
         if partition.state == State::Sealing {
             return Err(AdminError::new(ErrorKind::Conflict, "The partition is becoming writable; try again"));
         }

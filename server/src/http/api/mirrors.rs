@@ -19,6 +19,8 @@ pub(super) struct Mirror {
     source_cluster_id: String,
     /// The regular expression that selects the topics.
     topic_pattern: String,
+    /// The regular expression for the topics that are left out, although they match.
+    excluded_topic_pattern: Option<String>,
     /// The regular expression that selects the groups. Null if no group offsets are copied.
     group_pattern: Option<String>,
     copies_acls: bool,
@@ -48,6 +50,8 @@ pub(super) struct Mirror {
     skipped_offsets: u64,
     /// The offsets that the source is known to have beyond the point at which their partitions became writable here.
     stranded_offsets: u64,
+    /// The number of the source's partitions and topics that may have further such offsets, which cannot be counted now.
+    uncounted: usize,
     /// The first stopped partitions.
     stopped: Vec<StoppedPartition>,
     /// Clauses that say what keeps the mirror from working. Stopped partitions are not among them.
@@ -91,6 +95,7 @@ impl From<MirrorStatus> for Mirror {
             source_cluster_id: status.source_cluster_id,
             group_offsets_age_ms: status.settings.groups.as_ref().and(unless_finished(status.offsets_age_ms)),
             topic_pattern: status.settings.topics,
+            excluded_topic_pattern: Some(status.excluded_topics).filter(|pattern| !pattern.is_empty()),
             group_pattern: status.settings.groups,
             copies_acls: status.settings.copies_acls,
             rate: status.settings.rate,
@@ -112,6 +117,7 @@ impl From<MirrorStatus> for Mirror {
             groups_in_use: status.groups_in_use,
             skipped_offsets: status.skipped_offsets,
             stranded_offsets: status.stranded_offsets,
+            uncounted: status.uncounted,
             stopped: status.some_stopped.into_iter().map(stopped).collect(),
             problems: status.problems,
             promotion_wait: status.promotion_wait,

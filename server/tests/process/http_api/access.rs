@@ -116,7 +116,10 @@ impl Kafka {
 
     fn create_mirror(&mut self, name: &str, topics: &str) {
         let settings = MirrorSettings { topics: topics.to_owned(), ..MirrorSettings::default() };
-        let request = MirrorRequest::Mirror(name.to_owned(), Action::Create { settings, is_dry_run: false });
+        let request = MirrorRequest::Mirror(
+            name.to_owned(),
+            Action::Create { settings, excluded_topics: String::new(), is_dry_run: false },
+        );
         let body = serde_json::to_vec(&request).expect("the request is serializable").into();
         self.succeed(&CorelogMirrorsRequest { body }, 0, |it| (it.error_code, ()));
     }

@@ -1,6 +1,7 @@
 //! Makes the local topics of a mirror match the source's (M13), and attaches existing ones (M21).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use engine_metadata::metadata::configs::topic_configs::{self, READ_ONLY};
 use engine_metadata::metadata::image::Topic;
@@ -62,7 +63,7 @@ pub(super) async fn update(
             Some(_) => Err(ApiError::new(ErrorCode::TopicAlreadyExists, "This cluster has a topic of that name.")),
             None if mirror.is_final => Err(invalid("The mirror adds no topics any more.")),
             None if image.mirrors.excludes(name, &source.name) => Err(invalid("The topic has been deleted.")),
-            None => create(context, name, source, &mut budget),
+            None => create(context, name, source, None, &mut budget),
         };
         if result.is_err() {
             context.records.truncate(first_record);
@@ -72,20 +73,53 @@ pub(super) async fn update(
     results
 }
 
-fn create(context: &mut Context<'_>, mirror: &str, source: &SourceTopic, budget: &mut PartitionBudget) -> Outcome {
+/// Creates copies of `sources` in place of the topics `deleted`, which earlier records of the same entry delete.
+pub(super) fn replace(
+    context: &mut Context<'_>,
+    mirror: &str,
+    deleted: &[&Arc<Topic>],
+    sources: &[SourceTopic],
+) -> Outcome {
+    let mut budget = PartitionBudget::new(context);
+    for topic in deleted {
+        if let Some(source) = sources.iter().find(|source| source.name == topic.name) {
+            budget.release(topic.partitions.len());
+            create(context, mirror, source, Some(topic), &mut budget)?;
+        }
+    }
+    Ok(())
+}
+
+/// A copy that has `replaced` a topic keeps its number of replicas, and those of its configs that are not copied.
+fn create(
+    context: &mut Context<'_>,
+    mirror: &str,
+    source: &SourceTopic,
+    replaced: Option<&Topic>,
+    budget: &mut PartitionBudget,
+) -> Outcome {
     let first_record = context.records.len();
-    let configs = source.configs.as_ref().ok_or_else(|| invalid("The configs of the topic are unknown."))?;
+    let copied = source.configs.as_ref().ok_or_else(|| invalid("The configs of the topic are unknown."))?;
     let default = context.image.broker_values(context.settings).number("default.replication.factor") as usize;
     let brokers = context.brokers.iter().filter(|id| context.image.accepts_replicas(**id)).count();
-    let configs = configs.iter().filter(|(name, _)| is_copied_config(name));
+    let is_kept = |name: &str| !is_copied_config(name) && name != READ_ONLY && !name.ends_with(".throttled.replicas");
+    let kept = replaced.into_iter().flat_map(|topic| &topic.configs).filter(|(name, _)| is_kept(name));
+    let configs = copied.iter().filter(|(name, _)| is_copied_config(name)).chain(kept);
+    let states = replaced.into_iter().flat_map(|topic| &topic.partitions);
+    let own_replicas = states.map(|state| state.replicas.len() - state.adding.len()).min().unwrap_or(0);
+    let replicas = own_replicas.max(source.replication_factor as usize).min(brokers).max(default);
     let topic = NewTopic {
         name: source.name.clone(),
         partitions: source.leader_epochs.len() as i32,
-        replication_factor: (source.replication_factor as usize).min(brokers).max(default) as i16,
+        replication_factor: replicas as i16,
         assignments: Vec::new(),
         configs: configs.map(|(name, value)| (name.clone(), Some(value.clone()))).collect(),
     };
-    let topic_id = topics::create_one(context, &topic, None, false, budget)?.id;
+    let created = match replaced {
+        Some(_) => topics::create_with_free_name(context, &topic, None, false, budget),
+        None => topics::create_one(context, &topic, None, false, budget),
+    };
+    let topic_id = created?.id;
     start_epochs(&mut context.records[first_record..], source);
     context.records.push(MetadataRecord::MirroredTopic { topic_id, topic: source.mirrored_by(mirror) });
     Ok(())

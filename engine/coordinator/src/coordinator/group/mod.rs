@@ -345,6 +345,7 @@ pub struct GroupCoordinator {
     /// The group and member at which the current snapshot resumes. A snapshot writes all groups to the log again, a few
     /// at a time, so that older records can be deleted.
     snapshot_cursor: SnapshotCursor,
+    commit_search: Option<mirrored::CommitSearch>,
 }
 
 impl GroupCoordinator {
@@ -352,6 +353,7 @@ impl GroupCoordinator {
     /// its whole state to the log again, so that older records can be deleted.
     pub(crate) fn new(config: GroupConfig, snapshot_after_bytes: u64) -> GroupCoordinator {
         GroupCoordinator {
+            commit_search: None,
             config,
             groups: BTreeMap::new(),
             offsets: Offsets::default(),

@@ -13,7 +13,7 @@
 //! state, a checkpoint records that, and only then are the old files deleted.
 //!
 //! Every log records how far it has been compacted, so that each replica can compact independently.
-//! `engine/model/src/compaction.rs` specifies this in rules K1 to K3, K8 and K9.
+//! `engine/model/src/compaction.rs` specifies this in rules K1 to K3, K8, K9 and K11.
 
 mod keys;
 mod throttle;
@@ -74,8 +74,8 @@ pub(crate) fn is_compaction_blocked(log: &Log) -> bool {
     log.is_compacted() && !log.is_deleted() && (keeps_tombstones || log.segments().iter().any(is_past_corruption))
 }
 
-/// Returns the compaction work that is due at `now_ms`, or `None` if there is none.
-pub(crate) fn plan_compaction(log: &Log, now_ms: i64) -> Option<CompactionPlan> {
+/// Returns the compaction work that is due at `now_ms`, or `None` if there is none. See [`CleanerContext::held_from`].
+pub(crate) fn plan_compaction(log: &Log, now_ms: i64, held_from: i64) -> Option<CompactionPlan> {
     let config = log.config().compaction.filter(|_| !should_cancel_compaction(log) && !log.is_broken())?;
     let mut stable = log.last_stable_offset();
     if planted!(CleanAboveStable) {
@@ -99,7 +99,8 @@ pub(crate) fn plan_compaction(log: &Log, now_ms: i64) -> Option<CompactionPlan> 
     if dirty_ratio > config.min_dirty_ratio || (dirty_bytes > 0 && is_overdue) {
         return Some(CompactionPlan { dirty_ratio, segments, dirty_from: Some(dirty_from) });
     }
-    let has_due = |segment: &Segment| segment.horizon_ms <= now_ms && segment.end_offset <= log.bounds().settled;
+    let removable_end = log.bounds().settled.min(held_from);
+    let has_due = |segment: &Segment| segment.horizon_ms <= now_ms && segment.end_offset <= removable_end;
     let due: Vec<Segment> = segments.into_iter().filter(has_due).collect();
     (!due.is_empty()).then_some(CompactionPlan { dirty_ratio: 0.0, segments: due, dirty_from: None })
 }
@@ -121,6 +122,8 @@ pub(crate) struct CleanerContext<'a> {
     /// A callback that reports the current write traffic, so that compaction can pause while producers use the disk. It
     /// also reports compaction's rate limit and whether the pass has been cancelled.
     pub traffic: &'a dyn Fn() -> ThrottleInputs,
+    /// A callback that returns the offset from which tombstones and markers must stay for a follower (K11).
+    pub held_from: &'a dyn Fn() -> i64,
     /// Applies the rate limit to the passes of all cores together.
     pub rate_limiter: &'a SharedRateLimiter,
     /// Wall clock time, in milliseconds since the Unix epoch.
@@ -283,10 +286,16 @@ impl TransactionTracker {
         self.advance_to(batch.last_offset());
         match parse_marker(batch) {
             Ok(Some(marker)) if marker.committed => (!self.committed.remove(&marker.producer_id), None),
-            Ok(Some(marker)) => match self.aborted.remove(&marker.producer_id) {
-                Some((transaction, is_seen)) => (!is_seen, Some(transaction)),
-                None => (true, None),
-            },
+            Ok(Some(marker)) => {
+                // The scan may have skipped the entry's own marker. This one then ends a transaction without records.
+                let is_own = |(entry, _): &(AbortedTransaction, bool)| {
+                    entry.last_offset == batch.last_offset() || planted!(AbortEntryMisplaced)
+                };
+                match self.aborted.remove(&marker.producer_id).filter(is_own) {
+                    Some((transaction, is_seen)) => (!is_seen, Some(transaction)),
+                    None => (true, None),
+                }
+            }
             // Other control batches do not affect transactions.
             _ => (false, None),
         }
@@ -629,12 +638,13 @@ impl<'a> CompactionPass<'a> {
         }
     }
 
-    /// Returns true if the batch's tombstones or transaction marker are due for removal. Both of these must hold:
+    /// Returns true if the batch's tombstones or transaction marker are due for removal. All of these must hold:
     /// - The batch's expiry time (delete horizon) has passed.
     /// - Earlier compaction passes have removed the records that the batch deletes.
+    /// - No follower that gains on this leader has yet to copy the batch.
     fn is_due(&self, batch: &BatchView<'_>) -> bool {
         let is_past_horizon = batch.delete_horizon_ms().is_some_and(|horizon_ms| horizon_ms <= self.context.now_ms);
-        is_past_horizon && batch.last_offset() < self.settled
+        is_past_horizon && batch.last_offset() < self.settled.min((self.context.held_from)())
     }
 
     async fn clean_marker(&mut self, batch: &BatchView<'_>) -> io::Result<CleanedBatch> {

@@ -1,9 +1,11 @@
-//! Tells the offset gaps that compaction has left from missing batches, for followers and consumers.
+//! Tells the offset gaps that compaction has left from missing batches, for followers and consumers, and builds the
+//! batches that move a consumer over offsets without records.
 
 use std::ops::Range;
 
 use bytes::Bytes;
-use wire::record::batch::{batches, set_base_offset, set_leader_epoch};
+use wire::record::batch::{BatchView, batches, set_base_offset, set_leader_epoch};
+use wire::record::control::is_reset_marker;
 
 use super::Log;
 use super::replication::filler;
@@ -33,8 +35,54 @@ pub(crate) fn end_of_gap_if_empty(log: &Log, offsets: Range<i64>) -> Option<i64>
 /// Builds an empty batch that moves a consumer over a compaction gap to `end`. It has the leader epoch of the
 /// removed record before `end`, because consumers validate their position against that epoch (KIP-320).
 pub(crate) fn gap_batch(log: &Log, end: i64) -> Bytes {
+    filler_at(end - 1, log.leader_epochs().epoch_of(end - 1).unwrap_or(-1))
+}
+
+fn filler_at(offset: i64, leader_epoch: i32) -> Bytes {
     let mut batch = filler(1);
-    set_base_offset(&mut batch, end - 1);
-    set_leader_epoch(&mut batch, log.leader_epochs().epoch_of(end - 1).unwrap_or(-1));
+    set_base_offset(&mut batch, offset);
+    set_leader_epoch(&mut batch, leader_epoch);
     batch.into()
+}
+
+/// Replaces each reset marker in `records` by a filler (mirroring M17).
+pub(crate) fn hide_reset_markers(records: &mut Vec<Bytes>) {
+    replace(records, is_reset_marker, |batch| filler_at(batch.base_offset(), batch.partition_leader_epoch()));
+}
+
+/// Removes the reset markers and the batches without records. Returns the end offset of the last one, if there is any.
+pub(crate) fn omit_placeholders(records: &mut Vec<Bytes>) -> Option<i64> {
+    let mut end = None;
+    replace(
+        records,
+        |batch| batch.record_count() == 0 || is_reset_marker(batch),
+        |batch| {
+            end = Some(batch.last_offset() + 1);
+            Bytes::new()
+        },
+    );
+    end
+}
+
+fn replace(
+    records: &mut Vec<Bytes>,
+    is_replaced: fn(&BatchView<'_>) -> bool,
+    mut replacement: impl FnMut(&BatchView<'_>) -> Bytes,
+) {
+    if !records.iter().any(|chunk| batches(chunk).map_while(Result::ok).any(|batch| is_replaced(&batch))) {
+        return;
+    }
+    for chunk in std::mem::take(records) {
+        let mut kept_from = 0;
+        let mut position = 0;
+        for batch in batches(&chunk).map_while(Result::ok) {
+            if is_replaced(&batch) {
+                let parts = [chunk.slice(kept_from..position), replacement(&batch)];
+                records.extend(parts.into_iter().filter(|part| !part.is_empty()));
+                kept_from = position + batch.total_size();
+            }
+            position += batch.total_size();
+        }
+        records.extend(Some(chunk.slice(kept_from..)).filter(|rest| !rest.is_empty()));
+    }
 }

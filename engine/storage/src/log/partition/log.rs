@@ -334,13 +334,13 @@ impl Log {
         }
         let ending = self.ending.iter().map(|ended| ended.first_offset);
         // Compaction K9: a transaction that began below `decided` is not open. This replica may have missed a commit
-        // marker that the leader compacted away.
+        // marker that the leader compacted away, and the producer's next transaction then seems to begin there too.
         let open = self.producers.first_open_offset_beyond(decided).into_iter().chain(ending).min();
         if planted!(StableOffsetAheadOfOpenTransaction) {
             return committed_end;
         }
         match open {
-            Some(offset) => committed_end.min(offset.max(self.log_start_offset).max(self.remote().start)),
+            Some(offset) => committed_end.min(offset.max(decided).max(self.log_start_offset).max(self.remote().start)),
             None => committed_end,
         }
     }

@@ -6,7 +6,7 @@ use std::io;
 use std::pin::pin;
 use std::task::Poll;
 
-use engine_coordinator::fetching::{Observation, PartitionOffsets};
+use engine_coordinator::fetching::{Observation, PartitionOffsets, Placeholders};
 use engine_runtime::io::YieldBudget;
 use futures_lite::future::{poll_once, zip};
 use wire::protocol::ErrorCode;
@@ -17,11 +17,15 @@ use crate::log::maintenance::log_state::LogState;
 use crate::log::partition::SharedLog;
 use crate::log::partition::gaps;
 use crate::log::partition::reader::{self, ReadBounds, ReadOutcome, WaitPolicy};
+use crate::log::producers::aborted;
 use crate::shard::message::{EpochEnd, EpochEndResult, LogStateRequest, Read, ReadFrom, ReadPart, Watcher};
 
 /// Maximum number of misses in one fetch. A miss is a wasted partition read: not even its first batch fits into the
 /// rest of the response. Once the limit is reached, the remaining partitions return no records.
 const MAX_MISSES: usize = 4;
+
+/// Maximum number of reads of one partition in search of a record, for a client that gets no placeholders.
+const MAX_PLACEHOLDER_READS: usize = 64;
 
 /// Maximum number of further partitions that a fetch reads while one partition waits for the disk.
 const MAX_READ_AHEAD_PARTITIONS: usize = 15;
@@ -117,7 +121,17 @@ impl Fetcher {
         left: usize,
         at_least_one: bool,
     ) -> ReadPart {
-        let part = self.read_replica(from, read_committed, left, at_least_one).await;
+        let mut part = self.read_replica(from, read_committed, left, at_least_one).await;
+        match from.placeholders {
+            _ if part.records.is_empty() => {}
+            Placeholders::Fillers if self.may_have_placeholders(from, &part) => {
+                gaps::hide_reset_markers(&mut part.records)
+            }
+            Placeholders::Omitted if self.may_have_placeholders(from, &part) => {
+                part = Box::pin(self.read_past_placeholders(from, part, read_committed, (left, at_least_one))).await;
+            }
+            _ => {}
+        }
         // The leader may have what this follower is missing. Redirect the consumer, which would otherwise reset its
         // position.
         let is_missing = matches!(part.error, ErrorCode::OffsetOutOfRange | ErrorCode::CorruptMessage)
@@ -125,6 +139,37 @@ impl Fetcher {
         let follows =
             || self.context.partitions.borrow().get(&from.id).is_some_and(|it| it.epoch_if_leader().is_none());
         if is_missing && follows() { ReadPart::rejected(ErrorCode::NotLeaderOrFollower) } else { part }
+    }
+
+    /// Returns false if `part` has no batch that [`Placeholders`] of `from` would change. Spares most reads a scan.
+    fn may_have_placeholders(&self, from: &ReadFrom, part: &ReadPart) -> bool {
+        let partitions = self.context.partitions.borrow();
+        let Some(partition) = partitions.get(&from.id) else { return false };
+        // A restored topic has its reset markers in the remote tier, and no mirroring state.
+        part.is_remote
+            || partition.mirror.as_ref().is_some_and(|it| it.may_have_reset_marker_from(from.offset))
+            || from.placeholders == Placeholders::Omitted && from.offset < partition.log.borrow().bounds().holes
+    }
+
+    /// Removes the placeholders from `part`, and reads on if it has nothing else.
+    async fn read_past_placeholders(
+        &self,
+        from: &ReadFrom,
+        mut part: ReadPart,
+        read_committed: bool,
+        (left, at_least_one): (usize, bool),
+    ) -> ReadPart {
+        for _ in 0..MAX_PLACEHOLDER_READS {
+            let Some(offset) = gaps::omit_placeholders(&mut part.records).filter(|_| part.records.is_empty()) else {
+                break;
+            };
+            if offset >= if read_committed { part.last_stable_offset } else { part.high_watermark } {
+                return ReadPart { high_watermark: from.offset, last_stable_offset: from.offset, ..part };
+            }
+            let next = ReadFrom { offset, last_fetched_epoch: -1, ..*from };
+            part = self.read_replica(&next, read_committed, left, at_least_one).await;
+        }
+        part
     }
 
     async fn read_replica(&self, from: &ReadFrom, read_committed: bool, left: usize, at_least_one: bool) -> ReadPart {
@@ -236,7 +281,7 @@ impl Fetcher {
         let Some(end) = last.map(|batch| batch.last_offset() + 1) else { return frame.clone() };
         match reader::aborted_transactions(&self.context.io, log, &self.store.open_segments, from.offset, end).await {
             Ok(found) => {
-                let aborted_transactions = found.iter().map(|found| (found.producer_id, found.first_offset)).collect();
+                let aborted_transactions = aborted::listed_for(&found, &records);
                 ReadPart { records, aborted_transactions, ..frame.clone() }
             }
             // Without the aborted transactions, the consumer cannot tell which records are committed.

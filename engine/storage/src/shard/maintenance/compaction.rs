@@ -133,8 +133,16 @@ impl Compactor {
         // Use only trusted time: a wrong clock could remove tombstones too early.
         let now_ms = self.context.steady_clock.trusted_now_ms(&self.context.io)?;
         let log = self.context.partitions.borrow().get(&id)?.log.clone();
-        let plan = cleaner::plan_compaction(&log.borrow(), now_ms)?;
+        let plan = cleaner::plan_compaction(&log.borrow(), now_ms, self.held_from(id))?;
         Some((log, plan))
+    }
+
+    /// Returns the offset from which the partition keeps its tombstones and markers for a follower (compaction K11).
+    fn held_from(&self, id: PartitionId) -> i64 {
+        let partitions = self.context.partitions.borrow();
+        let replicated =
+            partitions.get(&id).filter(|it| !it.data_dir().is_short()).and_then(|it| it.replicated.as_ref());
+        replicated.and_then(|it| it.replica().lowest_gaining_end(self.context.io.coarse_now())).unwrap_or(i64::MAX)
     }
 
     async fn compact(&self, log: &SharedLog, plan: CompactionPlan) -> io::Result<()> {
@@ -151,6 +159,8 @@ impl Compactor {
                 is_cancelled: self.context.is_shutting_down() || cleaner::should_cancel_compaction(&log.borrow()),
             }
         };
+        let id = log.borrow().id;
+        let held_from = || self.held_from(id);
         let max_bytes = self.context.memory_budget.limit(Memory::Compaction);
         let max_key_bytes = settings.number("log.cleaner.dedupe.buffer.size").max(0) as usize;
         let context = CleanerContext {
@@ -162,6 +172,7 @@ impl Compactor {
             // A batch is held in memory twice: the original and the compacted copy.
             max_batch_bytes: (max_bytes / 5).clamp(MIN_CLEANED_BATCH_BYTES, MAX_CLEANED_BATCH_BYTES),
             traffic: &traffic,
+            held_from: &held_from,
             rate_limiter: &self.context.rate_limiters.cleaner,
             now_ms: self
                 .context
@@ -169,7 +180,7 @@ impl Compactor {
                 .trusted_now_ms(&self.context.io)
                 .ok_or_else(|| io::Error::other("record ages are unreliable after a jump of the system clock"))?,
         };
-        self.compacting.set(Some(log.borrow().id));
+        self.compacting.set(Some(id));
         let result = self.run_compaction_pass(&context, log, plan).await;
         self.compacting.set(None);
         self.on_compaction_change(log);

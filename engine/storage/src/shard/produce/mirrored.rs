@@ -9,16 +9,19 @@ use std::time::Duration;
 use engine_metadata::metadata::mirrors::Cut;
 use engine_runtime::io::Instant;
 use engine_runtime::io::local::Notify;
+use futures_lite::future::or;
 use wire::protocol::ErrorCode;
 use wire::record::batch::{BatchView, batches};
 use wire::record::control::{EndTransactionMarker, end_transaction_marker, is_revoking_marker, reset_marker};
 
+use crate::log::CompactionBounds;
 use crate::log::partition::reader::ReadOutcome;
 use crate::log::partition::replication::filler;
 use crate::shard::Shard;
-use crate::shard::message::Produced;
+use crate::shard::message::{DiskRequest, Produced, Request};
 use crate::shard::mirroring::Leadership;
 use crate::shard::partition::{CommitTarget, Partition};
+use crate::shard::storage::data_dirs::CopyAdmission;
 use crate::shard::upcalls::ReplicaEvents;
 use crate::shard::waiters::Waiter;
 
@@ -42,6 +45,8 @@ pub struct MirroredLog {
     pub first_open_offset: Option<i64>,
     /// `delete.retention.ms`, if the topic is compacted.
     pub delete_retention_ms: Option<i64>,
+    /// True if the leader's disk is full, or `--max-disk` needs space to be freed.
+    pub is_short_of_space: bool,
 }
 
 /// The reason why a mirror cannot change a log now. Each can pass.
@@ -56,6 +61,11 @@ pub enum Refusal {
     /// The partition's disk is full or has failed.
     #[error("the local disk is full or cannot be written")]
     Storage,
+    /// The batch would bring a cluster with topics of its own too close to `--max-disk` (M25).
+    #[error(
+        "the copy is paused, because --max-disk has no space for it; raise --max-disk, or delete topics or records"
+    )]
+    MaxDisk,
     /// The shard has found no space or memory in time.
     #[error("the local disk is full or too slow")]
     Busy,
@@ -98,13 +108,17 @@ impl Shard {
         partitions.get_mut(&at.id).filter(is_led).map(action).ok_or(Refusal::Changed)
     }
 
-    fn check_can_append(&self, partition: &Partition) -> Result<(), Refusal> {
+    /// The markers that seal a log are accepted on a full disk, as the markers of local transactions are.
+    fn check_can_append(&self, partition: &Partition, is_mirroring: bool) -> Result<(), Refusal> {
         let log = partition.log.borrow();
+        let has_space = match is_mirroring {
+            true => self.health.accepts_appends() && !partition.data_dir().is_full(),
+            false => self.health.accepts_internal_appends(),
+        };
         match () {
             () if !partition.is_copy() || log.activities.is_truncating() => Err(Refusal::Changed),
             () if !partition.has_enough_replicas() => Err(Refusal::NotEnoughReplicas),
-            () if log.is_suspended() || log.is_broken() || !self.health.accepts_appends() => Err(Refusal::Storage),
-            () if partition.data_dir().is_full() => Err(Refusal::Storage),
+            () if log.is_suspended() || log.is_broken() || !has_space => Err(Refusal::Storage),
             () => Ok(()),
         }
     }
@@ -122,8 +136,9 @@ impl Shard {
                 committed_end: log.committed_end(),
                 end: log.log_end_offset(),
                 last_leader_epoch: log.leader_epochs().epoch_of(log.log_end_offset() - 1),
-                first_open_offset: log.producers().first_open_offset_beyond(decided),
+                first_open_offset: log.producers().first_open_offset_beyond(decided).map(|first| first.max(decided)),
                 delete_retention_ms: log.config().compaction.map(|it| it.delete_retention_ms),
+                is_short_of_space: partition.data_dir().is_short(),
             })
         };
         self.as_leader(at, describe)?.ok_or(Refusal::Changed)
@@ -161,7 +176,63 @@ impl Shard {
         end: i64,
         batch: &BatchView<'_>,
     ) -> Result<i64, Refusal> {
-        self.append_to_copy(at, end, batch, true).await
+        let size = batch.total_size();
+        if self.mirror_reports.has_own_topics.get() && !planted!(MirrorDisplacesOwnRecords) {
+            self.admit_below_max_disk(at, size).await?;
+        }
+        while !self.try_admit(at.id, size) {
+            self.as_leader(at, |partition| self.check_can_append(partition, true))??;
+            let waited = Box::pin(self.wait_as_leader(at.id, size, self.context.io.now() + TIMEOUT)).await;
+            if let Err(error) = waited {
+                self.append_failed(at.id);
+                return Err(if error == ErrorCode::RequestTimedOut { Refusal::Busy } else { Refusal::Storage });
+            }
+            if self.context.journal.has_capacity(size) && self.has_disk_quota(at.id, size) {
+                break;
+            }
+        }
+        self.append_to_copy(at, end, batch, true)
+    }
+
+    /// Takes `size` bytes of the space that can be filled without causing the deletion of a record.
+    async fn admit_below_max_disk(self: &Rc<Shard>, at: Leadership, size: usize) -> Result<(), Refusal> {
+        let io = &self.context.io;
+        let deadline = io.coarse_now() + TIMEOUT;
+        loop {
+            let granted = self.disk_quota.quota_granted();
+            let generation = granted.generation();
+            let admit =
+                |it: &mut Partition| it.data_dir().admit_copy(size as u64, it.log.borrow().bypass.unflushed_bytes());
+            match self.as_leader(at, admit)? {
+                CopyAdmission::Allowed => return Ok(()),
+                CopyAdmission::Paused => return Err(Refusal::MaxDisk),
+                CopyAdmission::AfterNextGrant if io.now() >= deadline => return Err(Refusal::Busy),
+                CopyAdmission::AfterNextGrant => drop(self.send_request(0, Request::Disk(DiskRequest::QuotaNeeded))),
+            }
+            or(granted.notified_since(generation), io.sleep_until(deadline)).await;
+        }
+    }
+
+    /// Counts the transactions that began below `decided` as committed, although the log has no markers for them (M12).
+    /// The markers of all other transactions below `decided` must be below `end`.
+    ///
+    /// # Errors
+    /// If the log is not committed up to `end` in time.
+    pub async fn decide_mirrored(&self, at: Leadership, decided: i64, end: i64) -> Result<(), Refusal> {
+        assert!(decided <= end, "a transaction is decided only within the log");
+        let is_committed = self.wait_for_commits(&[(at, end)], self.context.io.now() + TIMEOUT).await[0];
+        let decide = |partition: &mut Partition| {
+            (is_committed && partition.is_mirroring()).then_some(()).ok_or(Refusal::Changed)?;
+            let mut log = partition.log.borrow_mut();
+            let own = log.bounds();
+            log.set_bounds(CompactionBounds { holes: own.holes.max(end), decided: own.decided.max(decided), ..own });
+            self.store.dirty_logs.mark_dirty(&partition.log, &mut log);
+            drop(log);
+            partition.replicated.iter_mut().for_each(|it| it.replica_mut().announce_bounds());
+            self.replication.iter().for_each(|replication| replication.notify_followers(partition));
+            Ok(())
+        };
+        self.as_leader(at, decide)?
     }
 
     /// Covers the offsets from `end`, where the log must end, up to `target` with fillers (M4).
@@ -180,27 +251,17 @@ impl Shard {
         Ok(())
     }
 
-    async fn append_to_copy(
-        self: &Rc<Shard>,
+    /// The caller has waited for space in the journal, and for a copied batch also on the disk.
+    fn append_to_copy(
+        &self,
         at: Leadership,
         end: i64,
         batch: &BatchView<'_>,
         is_mirroring: bool,
     ) -> Result<i64, Refusal> {
         let size = batch.total_size();
-        while !self.try_admit(at.id, size) {
-            self.as_leader(at, |partition| self.check_can_append(partition))??;
-            let waited = Box::pin(self.wait_as_leader(at.id, size, self.context.io.now() + TIMEOUT)).await;
-            if let Err(error) = waited {
-                self.append_failed(at.id);
-                return Err(if error == ErrorCode::RequestTimedOut { Refusal::Busy } else { Refusal::Storage });
-            }
-            if self.context.journal.has_capacity(size) && self.has_disk_quota(at.id, size) {
-                break;
-            }
-        }
         let append = |partition: &mut Partition| {
-            self.check_can_append(partition)?;
+            self.check_can_append(partition, is_mirroring)?;
             let mut log = partition.log.borrow_mut();
             let is_stale = partition.is_mirroring() != is_mirroring || log.log_end_offset() != end;
             if is_stale && !planted!(MirrorAppendsAfterStaleCheck) {
@@ -223,7 +284,7 @@ impl Shard {
             let appended = log.append(&self.context.journal, batch, at.epoch);
             drop(log);
             partition.sample_state.count_produced(batch.record_count(), size);
-            partition.data_dir().consume_quota(size);
+            partition.data_dir().consume_quota(if is_mirroring { size } else { 0 });
             self.records_appended(partition);
             Ok(appended.end_offset)
         };
@@ -297,7 +358,16 @@ impl Shard {
             end_transaction_marker(&marker, now_ms)
         });
         for marker in aborts.chain([reset_marker(now_ms)]) {
-            end = self.append_to_copy(at, end, &BatchView::parse(&marker).expect("a marker must parse"), false).await?;
+            let deadline = self.context.io.now() + TIMEOUT;
+            while !self.context.journal.has_capacity(marker.len()) {
+                self.as_leader(at, |partition| self.check_can_append(partition, false))??;
+                self.housekeeper
+                    .wait_for_journal_space(marker.len(), deadline)
+                    .await
+                    .then_some(())
+                    .ok_or(Refusal::Busy)?;
+            }
+            end = self.append_to_copy(at, end, &BatchView::parse(&marker).expect("a marker must parse"), false)?;
         }
         let aborted_transactions = open.len() as u32;
         Ok(Some(Cut { offset, reset_offset: end - 1, reset_epoch: at.epoch, aborted_transactions }))

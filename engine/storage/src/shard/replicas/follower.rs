@@ -19,7 +19,7 @@ use super::log_reset::LogReset;
 use super::roles::RoleUpdater;
 use crate::log::partition::{SharedLog, replication};
 use crate::log::recovery::append_times::TimeSpan;
-use crate::log::{Log, PartitionId};
+use crate::log::{CompactionBounds, Log, PartitionId};
 use crate::replication::message::{Append, AppendError, AppendResponse};
 use crate::replication::{ReplicationTimeouts, Step};
 use crate::shard::context::ShardContext;
@@ -156,6 +156,11 @@ impl LogReceiver {
             return not_ready;
         }
         let step = replicated.replica_mut().on_append(leader_link.broker(), append, view(&log));
+        let has_records = log.log_start_offset() < log.log_end_offset();
+        let has_missed_tombstones = has_records && append.bounds.tombstones_removed > log.log_end_offset();
+        if matches!(step, Step::Empty(_)) && has_missed_tombstones {
+            self.context.io.stats().housekeeping.restarted_copies.add(1);
+        }
         drop(log);
         replicated.note_append(leader_link, append.high_watermark);
         let mut start_reset = |reset| {
@@ -207,7 +212,10 @@ impl LogReceiver {
                 }
                 next
             }
-            (None, NextStep::Done) => self.follow_log_start(partition, append),
+            (None, NextStep::Done) => {
+                adopt_decided_transactions(&mut partition.log.borrow_mut(), append);
+                self.follow_log_start(partition, append)
+            }
             (None, next) => next,
         }
     }
@@ -328,6 +336,19 @@ impl LogReceiver {
         } else {
             NextStep::Done
         }
+    }
+}
+
+/// Ends the transactions that are open in a complete `log`, although its leader counts them as decided. The leader of a
+/// mirror decides a transaction whose marker the source has lost (mirroring M12).
+fn adopt_decided_transactions(log: &mut Log, append: &Append) {
+    let own = log.bounds();
+    let CompactionBounds { holes, decided, .. } = append.bounds;
+    if decided > own.decided
+        && log.committed_end() >= holes
+        && log.producers().first_open_offset().is_some_and(|first| first < decided)
+    {
+        log.set_bounds(CompactionBounds { holes: holes.max(own.holes), decided, ..own });
     }
 }
 

@@ -61,7 +61,10 @@ pub(super) enum RpcRequest {
     AcquireMoveRate(u64),
     Lag(Vec<(PartitionId, LagOrigin)>),
     Append(PartitionId, Bytes),
-    MirrorProgress(Vec<PartitionId>),
+    MirrorProgress {
+        ids: Vec<PartitionId>,
+        released_starts: Vec<i64>,
+    },
     MirrorOffsets(PartitionId, Box<MirroredOffsets>),
 }
 variants!(RpcRequest {
@@ -77,7 +80,7 @@ variants!(RpcRequest {
     10 => Lag(offsets),
     11 => ReclaimSpace(parts),
     12 => Append(id, records),
-    13 => MirrorProgress(ids),
+    13 => MirrorProgress { ids, #[since(V2)] released_starts },
     14 => MirrorOffsets(at, offsets),
 });
 
@@ -139,7 +142,7 @@ impl RpcRequest {
             Request::LogState(request) => RpcRequest::LogState(request),
             Request::Append(id, records) => RpcRequest::Append(id, records),
             Request::Lag(offsets) => RpcRequest::Lag(offsets),
-            Request::MirrorProgress(ids) => RpcRequest::MirrorProgress(ids),
+            Request::MirrorProgress(ids, released_starts) => RpcRequest::MirrorProgress { ids, released_starts },
             Request::Coordinate(at, coordinator::Request::Group(GroupRequest::MirrorOffsets(offsets))) => {
                 RpcRequest::MirrorOffsets(at, offsets)
             }
@@ -178,7 +181,7 @@ impl RpcRequest {
             RpcRequest::LogState(request) => Request::LogState(request),
             RpcRequest::Append(id, records) => Request::Append(id, records),
             RpcRequest::Lag(offsets) => Request::Lag(offsets),
-            RpcRequest::MirrorProgress(ids) => Request::MirrorProgress(ids),
+            RpcRequest::MirrorProgress { ids, released_starts } => Request::MirrorProgress(ids, released_starts),
             RpcRequest::MirrorOffsets(at, offsets) => {
                 Request::Coordinate(at, coordinator::Request::Group(GroupRequest::MirrorOffsets(offsets)))
             }

@@ -101,6 +101,11 @@ impl DirAssignment {
         self.dir.is_full.get()
     }
 
+    /// Returns true if the directory is full, or `--max-disk` needs space in it to be freed.
+    pub(crate) fn is_short(&self) -> bool {
+        self.is_full() || self.reclaim_slack().is_some()
+    }
+
     /// Returns true if a batch of `size` bytes fits within this shard's remaining disk space quota. The quota is the
     /// shard's portion of the data directory's free space.
     pub(crate) fn has_quota(&self, size: usize) -> bool {

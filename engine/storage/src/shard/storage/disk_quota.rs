@@ -27,7 +27,7 @@ use super::data_dirs::DirAssignment;
 use super::disk_errors::DiskHealth;
 use super::file_scan::FileScan;
 use super::housekeeping::Housekeeper;
-use super::max_disk::{LimitStates, MaxDiskEnforcer, Verdict, is_temporary};
+use super::max_disk::{LimitStates, MaxDiskEnforcer, Verdict, is_mirrored, is_temporary};
 use crate::log::PartitionId;
 use crate::shard::context::ShardContext;
 use crate::shard::message::{DirUsage, DiskReply, DiskRequest, QuotaGrant, ReplicaSpace};
@@ -73,6 +73,8 @@ pub(crate) struct Disk {
     pub(super) copy_bytes: u64,
     /// The sum of [`DirUsage::reclaimable_bytes`].
     pub(super) reclaimable_bytes: u64,
+    /// The sum of [`DirUsage::mirrored_bytes`].
+    pub(super) mirrored_bytes: u64,
     /// The sum of [`DirUsage::staged_bytes`].
     pub(super) staged_bytes: u64,
 }
@@ -275,6 +277,7 @@ impl DiskQuota {
                 paused_copy_batch: 0,
                 copy_bytes: 0,
                 reclaimable_bytes: 0,
+                mirrored_bytes: 0,
                 staged_bytes: 0,
             };
             let disk = disks.entry(space.id).or_insert(new);
@@ -287,6 +290,7 @@ impl DiskQuota {
                 disk.paused_copy_batch = disk.paused_copy_batch.max(dir_usage.paused_copy_batch);
                 disk.copy_bytes += dir_usage.copy_bytes;
                 disk.reclaimable_bytes += dir_usage.reclaimable_bytes;
+                disk.mirrored_bytes += dir_usage.mirrored_bytes;
                 disk.staged_bytes += dir_usage.staged_bytes;
                 disk.has_waiters |= dir_usage.shortfall() > 0;
             }
@@ -322,12 +326,12 @@ impl DiskQuota {
                 self.quota_needed.notify();
                 DiskReply::Done
             }
-            DiskRequest::Oldest(data_dirs) => {
-                DiskReply::Oldest(self.max_disk_enforcer.oldest_segment_time(&data_dirs).await)
+            DiskRequest::Oldest(data_dirs, redundancy) => {
+                DiskReply::Oldest(self.max_disk_enforcer.oldest_segment_time(&data_dirs, redundancy).await)
             }
-            DiskRequest::DeleteOldest { data_dirs, newest_s, bytes } => {
-                DiskReply::Deleted(self.max_disk_enforcer.delete_segments_in(&data_dirs, newest_s, bytes).await)
-            }
+            DiskRequest::DeleteOldest { data_dirs, redundancy, newest_s, bytes } => DiskReply::Deleted(
+                self.max_disk_enforcer.delete_segments_in(&data_dirs, redundancy, newest_s, bytes).await,
+            ),
         }
     }
 
@@ -377,7 +381,10 @@ impl DiskQuota {
             if is_temporary(&self.context, id) {
                 usage.copy_bytes += bytes;
             } else {
-                usage.reclaimable_bytes += partition.reclaimable_bytes(now);
+                let reclaimable = partition.reclaimable_bytes(now);
+                usage.reclaimable_bytes += reclaimable;
+                usage.mirrored_bytes +=
+                    if is_mirrored(&self.context, id) { bytes.saturating_sub(reclaimable) } else { 0 };
             }
         }
         total

@@ -3,14 +3,16 @@
 //! Shard 0 compares the usage with the *low-water mark*, and takes the harmless remedies first:
 //!
 //! 1. The copies of new replicas pause a margin below the mark. They are reverted if producers need their space.
-//!    Journals do not grow beyond that margin either.
+//!    Journals do not grow beyond that margin either, nor do the mirrors of a cluster that has topics of its own.
 //! 2. Above the mark, uploaded segments are evicted, and `shard::reclaim` has more of them sealed and uploaded.
 //! 3. The oldest segments of topics that allow it are deleted, on whichever shard has them. Each deletion is logged.
+//!    The partitions that follow the source of a mirror come first, because the source has their records too.
 //!
 //! Producers wait or are rejected while the limit is reached.
 //!
 //! Invariants:
 //! - Records are deleted only as far as the usage would exceed the mark after all harmless remedies have finished.
+//! - An only copy of records is deleted only as far as the usage would exceed the mark without those partitions.
 //! - Plans, the check during a move and the pause of a copy all use `LimitUsage::space_for_replicas`.
 //!
 //! A size limit covers everything in the data directories and the journal directory:
@@ -34,7 +36,7 @@ use super::file_scan::ScannedBytes;
 use crate::log::PartitionId;
 use crate::log::partition::SharedLog;
 use crate::shard::context::{ShardContext, logs};
-use crate::shard::message::{DiskReply, DiskRequest, QuotaGrant, ReplicaSpace};
+use crate::shard::message::{DiskReply, DiskRequest, QuotaGrant, Redundancy, ReplicaSpace};
 use crate::shard::partition::Partition;
 use crate::shard::upcalls::{RequestRouter, Upcall};
 
@@ -172,6 +174,11 @@ pub(super) fn is_temporary(context: &ShardContext, id: PartitionId) -> bool {
         || state.adding.contains(&own) && can_revert(&image, state)
 }
 
+/// Returns true if the source of a mirror has the partition's records too (mirroring M25).
+pub(super) fn is_mirrored(context: &ShardContext, id: PartitionId) -> bool {
+    context.image.borrow().mirrors.is_following(id) && !planted!(MirrorDisplacesOwnRecords)
+}
+
 #[derive(Default, Clone, Copy)]
 struct LimitState {
     is_full: bool,
@@ -197,6 +204,8 @@ struct LimitUsage<'a> {
     copies: u64,
     /// Other space that will become free without the loss of a record. It is included in `used`.
     reclaimable: u64,
+    /// The remaining space of the partitions that follow the source of a mirror. It is included in `used`.
+    mirrored: u64,
     /// The size of the largest batch for which a copy has paused since the last check, or 0.
     paused_copy_batch: u64,
     /// The disk that the limit applies to. `None` for the broker-wide limit.
@@ -250,6 +259,7 @@ impl LimitUsage<'_> {
             irreducible: 0,
             copies: disk.copy_bytes,
             reclaimable: disk.reclaimable_bytes + disk.staged_bytes,
+            mirrored: disk.mirrored_bytes,
             paused_copy_batch: disk.paused_copy_batch,
             disk: Some(disk),
         }
@@ -321,6 +331,7 @@ impl MaxDiskEnforcer {
             irreducible,
             copies: disks.iter().map(|disk| disk.copy_bytes).sum(),
             reclaimable: disks.iter().map(|disk| disk.reclaimable_bytes).sum::<u64>() + temporary_journals,
+            mirrored: disks.iter().map(|disk| disk.mirrored_bytes).sum(),
             paused_copy_batch: disks.iter().map(|disk| disk.paused_copy_batch).max().unwrap_or(0),
             disk: None,
         };
@@ -352,8 +363,9 @@ impl MaxDiskEnforcer {
         if limits[0].paused_copy_batch > 0 && self.context.io.now() >= states.next_pause_warning {
             states.next_pause_warning = self.context.io.now() + WARNING_INTERVAL;
             tracing::warn!(
-                "a reassignment to this broker is paused, because its replica would make --max-disk delete records; \
-                 delete topics or records, raise --max-disk, or cancel it with `corelog cluster moves --cancel`"
+                "a reassignment or a mirror to this broker is paused, because its copy would make --max-disk delete \
+                 records; delete topics or records, raise --max-disk, or cancel a reassignment with `corelog cluster \
+                 moves --cancel`"
             );
         }
         Verdict {
@@ -437,7 +449,9 @@ impl MaxDiskEnforcer {
         if state.is_short && !already_deleted && now >= state.cooldown_until {
             has_deleted = self.evict_segments(&data_dirs, wanted).await;
             let unavoidable = if is_detailed { bytes.saturating_sub(usage.copies + usage.reclaimable) } else { 0 };
-            has_deleted |= self.delete_oldest_segments(&data_dirs, unavoidable).await;
+            let of_mirrors = unavoidable.min(usage.mirrored);
+            has_deleted |= self.delete_oldest_segments(&data_dirs, Redundancy::Mirrored, of_mirrors).await;
+            has_deleted |= self.delete_oldest_segments(&data_dirs, Redundancy::None, unavoidable - of_mirrors).await;
         }
         if has_deleted && disk.is_some() {
             // Only per-disk limits need the pause. The broker-wide count reflects a deletion immediately.
@@ -472,6 +486,7 @@ impl MaxDiskEnforcer {
                 limit,
                 awaiting_upload_bytes = usage.reclaimable,
                 new_replica_bytes = usage.copies,
+                mirrored_bytes = usage.mirrored,
                 "--max-disk is reached and no segment can be deleted; rejecting produce requests until space is \
                  available. Raise --max-disk, or delete topics or records. Active segments are not deleted to free \
                  space, so a smaller segment.bytes may also help. For tiered topics, see `corelog remote status`"
@@ -507,13 +522,13 @@ impl MaxDiskEnforcer {
 
     /// Deletes the oldest segments in `data_dirs`, across all shards, until `bytes` are released. Returns true if any
     /// segment was deleted.
-    async fn delete_oldest_segments(&self, data_dirs: &[usize], mut bytes: u64) -> bool {
+    async fn delete_oldest_segments(&self, data_dirs: &[usize], redundancy: Redundancy, mut bytes: u64) -> bool {
         let mut has_any = false;
         while bytes > 0 {
             let mut oldest = Vec::with_capacity(self.context.shards);
             for shard in 0..self.context.shards {
                 if let DiskReply::Oldest(Some(oldest_s)) =
-                    self.router.send_disk_request(shard, DiskRequest::Oldest(data_dirs.to_vec())).await
+                    self.router.send_disk_request(shard, DiskRequest::Oldest(data_dirs.to_vec(), redundancy)).await
                 {
                     oldest.push((oldest_s, shard));
                 }
@@ -522,7 +537,7 @@ impl MaxDiskEnforcer {
             let Some((_, shard)) = oldest.first().copied() else { break };
             // Stop where another shard's oldest segment would be next.
             let newest_s = oldest.get(1).map_or(u32::MAX, |next| next.0);
-            let request = DiskRequest::DeleteOldest { data_dirs: data_dirs.to_vec(), newest_s, bytes };
+            let request = DiskRequest::DeleteOldest { data_dirs: data_dirs.to_vec(), redundancy, newest_s, bytes };
             match self.router.send_disk_request(shard, request).await {
                 DiskReply::Deleted(released) if released > 0 => bytes = bytes.saturating_sub(released),
                 _ => break,
@@ -534,14 +549,20 @@ impl MaxDiskEnforcer {
 
     /// Returns when this shard's oldest deletable segment in `data_dirs` received its last record, in seconds since the
     /// Unix epoch. Returns `None` if no segment may be deleted.
-    pub(super) async fn oldest_segment_time(&self, data_dirs: &[usize]) -> Option<u32> {
-        self.candidates(data_dirs, false).await.into_iter().map(|candidate| candidate.received_s).min()
+    pub(super) async fn oldest_segment_time(&self, data_dirs: &[usize], redundancy: Redundancy) -> Option<u32> {
+        self.candidates(data_dirs, redundancy).await.into_iter().map(|candidate| candidate.received_s).min()
     }
 
     /// Deletes this shard's oldest segments in `data_dirs` until `bytes` are freed, and returns the bytes freed. Keeps
     /// any segment that received records after `newest_s`, a time in seconds since the Unix epoch.
-    pub(super) async fn delete_segments_in(&self, data_dirs: &[usize], newest_s: u32, bytes: u64) -> u64 {
-        let mut candidates = self.candidates(data_dirs, false).await;
+    pub(super) async fn delete_segments_in(
+        &self,
+        data_dirs: &[usize],
+        redundancy: Redundancy,
+        newest_s: u32,
+        bytes: u64,
+    ) -> u64 {
+        let mut candidates = self.candidates(data_dirs, redundancy).await;
         candidates.retain(|candidate| candidate.received_s <= newest_s);
         candidates.sort_by_key(|candidate| (candidate.received_s, candidate.log.borrow().id, candidate.end_offset));
         self.delete_candidates(candidates, bytes).await
@@ -549,19 +570,23 @@ impl MaxDiskEnforcer {
 
     /// Evicts this shard's oldest uploaded segments in `data_dirs` until `bytes` are freed. Returns the bytes freed.
     pub(super) async fn evict_segments_in(&self, data_dirs: &[usize], bytes: u64) -> u64 {
-        let mut candidates = self.candidates(data_dirs, true).await;
+        let mut candidates = self.candidates(data_dirs, Redundancy::Tiered).await;
         candidates.sort_by_key(|candidate| (candidate.received_s, candidate.log.borrow().id, candidate.end_offset));
         self.delete_candidates(candidates, bytes).await
     }
 
-    /// Returns the segments in `data_dirs` that may be evicted if `is_tiered`, and otherwise those that may be deleted.
-    /// A log's active segment never qualifies.
-    async fn candidates(&self, data_dirs: &[usize], is_tiered: bool) -> Vec<Candidate> {
+    /// Returns the segments in `data_dirs` that have this `redundancy` and may be evicted or deleted. A log's active
+    /// segment never qualifies.
+    async fn candidates(&self, data_dirs: &[usize], redundancy: Redundancy) -> Vec<Candidate> {
+        let is_tiered = redundancy == Redundancy::Tiered;
         let is_in_dirs = |partition: &Partition| data_dirs.contains(&partition.data_dir().number());
         let is_deletable = |id: PartitionId| {
             let partitions = self.context.partitions.borrow();
-            let is_allowed =
-                |it: &Partition| is_tiered || it.allows_disk_limit_deletion() && !is_temporary(&self.context, id);
+            let is_wanted = || {
+                !is_temporary(&self.context, id)
+                    && is_mirrored(&self.context, id) == (redundancy == Redundancy::Mirrored)
+            };
+            let is_allowed = |it: &Partition| is_tiered || it.allows_disk_limit_deletion() && is_wanted();
             partitions.get(&id).is_some_and(|partition| is_allowed(partition) && is_in_dirs(partition))
         };
         let (yield_budget, mut found) = (YieldBudget::new(&self.context.io), Vec::new());

@@ -1,0 +1,371 @@
+//! Scenarios in which something keeps a mirror from being complete, and only the dependent steps may stop (M25 to M28).
+
+use engine::mirror::api::{Action, Created, DigestRequest, Digests, MirrorSettings, TopicPage};
+use engine_metadata::metadata::configs::broker_configs::MAX_VERSION;
+use engine_metadata::metadata::features::CORELOG_VERSION;
+use engine_runtime::io::sim::CrashKind;
+use wire::protocol::messages::alter_client_quotas::{AlterClientQuotasRequest, EntityData, EntryData, OpData};
+use wire::protocol::messages::create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic};
+use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
+use wire::protocol::messages::produce::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData};
+use wire::protocol::messages::update_features::{FeatureUpdateKey, UpdateFeaturesRequest, UpdateFeaturesResponse};
+use wire::protocol::{ErrorCode, Records};
+use wire::record::batches;
+
+use super::faults::{allow, deny, with_acls};
+use super::pair::{BULK, OUTPUT, Pair, Side, TOPIC, require};
+use super::settings;
+use crate::replicated::ms;
+
+const SMALL_SEGMENTS: [(&str, &str); 1] = [("segment.bytes", "1048576")];
+
+/// Starts a promotion, and checks that it waits for a reason with `text`.
+fn assert_promotion_waits(mirror: &Side, text: &'static str) {
+    mirror.act(Action::Promote { topics: None, needs_fence: false });
+    mirror.cluster.world.run_for(ms(20_000));
+    mirror.wait_for(text, move |status| status.promotion_wait.as_ref().is_some_and(|wait| wait.contains(text)));
+}
+
+fn try_creation(mirror: &Side, settings: MirrorSettings) -> Vec<String> {
+    let created = mirror.act(Action::Create { settings, excluded_topics: String::new(), is_dry_run: true });
+    serde_json::from_value::<Created>(created).expect("the response has the documented type").problems
+}
+
+/// Returns the high watermark, and the offset and the record count of each batch, of a Fetch without a session.
+fn fetch(side: &Side, version: i16, fetch_offset: i64) -> (i64, Vec<(i64, i32)>) {
+    let partition = FetchPartition { fetch_offset, partition_max_bytes: 1, ..Default::default() };
+    let topics = vec![FetchTopic { topic: TOPIC.into(), partitions: vec![partition], ..Default::default() }];
+    side.ask_leader(TOPIC, (FetchRequest { topics, ..Default::default() }, version), |reply| {
+        let response: FetchResponse<'_> = reply.message();
+        let data = &response.responses[0].partitions[0];
+        let bytes = data.records.iter().flat_map(Records::slices).collect::<Vec<_>>().concat();
+        let found = batches(&bytes).flatten().map(|batch| (batch.base_offset(), batch.record_count()));
+        require(data.error_code == 0).map(|()| (data.high_watermark, found.collect()))
+    })
+}
+
+#[test]
+fn each_kind_of_client_passes_the_reset_marker_without_a_record() {
+    let pair = Pair::in_sync(&[]);
+    pair.mirror.fail_over();
+    assert_eq!(fetch(&pair.mirror, 12, 10), (11, vec![(10, 0)]));
+    assert_eq!(fetch(&pair.mirror, 11, 10), (11, vec![(10, 1)]), "the client skips markers, but not fillers");
+    for version in [4, 10] {
+        assert_eq!(fetch(&pair.mirror, version, 10), (10, Vec::new()));
+    }
+    pair.mirror.produce(1);
+    for version in [4, 10] {
+        assert_eq!(fetch(&pair.mirror, version, 10), (12, vec![(11, 1)]));
+    }
+}
+
+#[test]
+fn ranges_and_exclusions_wait_for_level_2() {
+    let pair = Pair::stopped(1, 1, 1);
+    pair.mirror.set_setting(MAX_VERSION, "1");
+    for side in [&pair.source, &pair.mirror] {
+        side.enable_authorizer();
+        side.start();
+    }
+    pair.source.create_topic(TOPIC, &[1], &[]);
+    [deny("User:*", "127.0.0.0/8"), allow("User:*")].into_iter().for_each(|acl| pair.source.add_acl(acl));
+    assert_eq!(pair.source.try_add_acl(deny("User:*", "127.0.0.0/33")), ErrorCode::InvalidRequest);
+    assert_eq!(pair.mirror.try_add_acl(deny("User:*", "10.0.0.0/8")), ErrorCode::UnsupportedVersion);
+    pair.mirror.create_mirror(with_acls());
+    assert!(pair.mirror.try_exclude(BULK).is_err_and(|refusal| refusal.contains("corelog.version 2")));
+    assert_promotion_waits(&pair.mirror, "needs corelog.version 2");
+    assert!(pair.mirror.acls().is_empty(), "a permission precedes a denial");
+
+    pair.mirror.crash(1, CrashKind::Kill);
+    pair.mirror.set_setting(MAX_VERSION, "2");
+    pair.mirror.start();
+    pair.mirror.retry("the upgrade", async |router| {
+        let update = FeatureUpdateKey { feature: CORELOG_VERSION.into(), max_version_level: 2, ..Default::default() };
+        let request = UpdateFeaturesRequest { feature_updates: vec![update], ..Default::default() };
+        require(router.request_any(request, 2).await?.message::<UpdateFeaturesResponse<'_>>().error_code == 0)
+    });
+    pair.mirror.wait_until_writable();
+    assert_eq!(pair.mirror.acls(), pair.source.acls());
+}
+
+#[test]
+fn a_missing_authorizer_stops_the_promotion_but_not_the_offsets() {
+    for (source_has_one, text) in [(true, "this cluster has no authorizer"), (false, "the source has no authorizer")] {
+        let pair = Pair::stopped(1, 1, 1);
+        if source_has_one { &pair.source } else { &pair.mirror }.enable_authorizer();
+        pair.source.start();
+        pair.mirror.start();
+        pair.source.create_topic(TOPIC, &[1], &[]);
+        pair.source.produce(3);
+        pair.source.commit_offset(2);
+        pair.source.try_add_acl(allow("User:reader"));
+        assert!(try_creation(&pair.mirror, with_acls())[0].contains(text));
+        pair.mirror.create_mirror(with_acls());
+        pair.mirror.sync();
+        assert_eq!(pair.mirror.committed_offset(), 2);
+        assert_promotion_waits(&pair.mirror, text);
+    }
+}
+
+#[test]
+fn a_permission_that_only_the_standby_has_is_named() {
+    let pair = Pair::with_authorizers(1, 1);
+    pair.source.create_topic(TOPIC, &[1], &[]);
+    [&pair.source, &pair.mirror].into_iter().for_each(|side| side.add_acl(allow("User:former")));
+    pair.mirror.create_mirror(with_acls());
+    pair.mirror.sync();
+    assert_eq!(pair.mirror.status().local_acls, 0);
+    pair.source.delete_acl(allow("User:former"));
+    pair.mirror.wait_for("a warning", |status| status.some_local_acls.iter().any(|acl| acl.contains("User:former")));
+}
+
+#[test]
+fn a_recreated_topic_blocks_the_offsets_but_not_a_revocation() {
+    let pair = Pair::with_authorizers(1, 1);
+    pair.source.create_topic(TOPIC, &[1], &[]);
+    pair.source.produce(3);
+    pair.source.commit_offset(1);
+    pair.source.add_acl(allow("User:reader"));
+    pair.mirror.create_mirror(with_acls());
+    pair.mirror.sync();
+    pair.source.delete_topic();
+    pair.source.create_topic(TOPIC, &[1], &[]);
+    pair.source.produce(3);
+    pair.source.commit_offset(3);
+    pair.source.delete_acl(allow("User:reader"));
+    pair.mirror.wait_for_problem("has been created again");
+    pair.world.run_for(ms(10_000));
+    assert_eq!((pair.mirror.acls().len(), pair.mirror.committed_offset()), (0, 1));
+}
+
+#[test]
+#[ignore = "long"]
+fn a_copy_pauses_at_max_disk_unless_the_cluster_has_only_copies() {
+    for has_own_topic in [true, false] {
+        let pair = Pair::start(1, 1);
+        pair.mirror.limit_disk(8 << 20);
+        if has_own_topic {
+            pair.mirror.create_topic(BULK, &[1], &SMALL_SEGMENTS);
+            pair.mirror.produce_to(BULK, 4, 400_000);
+        }
+        pair.source.create_topic(TOPIC, &[1], &SMALL_SEGMENTS);
+        pair.source.produce_to(TOPIC, 30, 400_000);
+        pair.mirror.create_mirror(settings(".*"));
+        if has_own_topic {
+            pair.mirror.wait_for_problem("--max-disk has no space");
+            assert_eq!([BULK, TOPIC].map(|topic| pair.mirror.offsets(topic).start), [0, 0]);
+            // The cluster's own producers take the space of the copy.
+            pair.mirror.produce_to(BULK, 6, 400_000);
+            pair.mirror.wait_for_problem("has deleted records");
+            assert_eq!(pair.mirror.offsets(BULK), 0..10);
+        } else {
+            pair.mirror.sync();
+            pair.mirror.wait_for_problem("has deleted records");
+            assert_eq!(pair.mirror.offsets(TOPIC).end, 30);
+        }
+    }
+}
+
+#[test]
+fn a_group_that_has_moved_keeps_the_offset_of_an_idle_topic() {
+    let pair = Pair::stopped(1, 1, 1);
+    pair.mirror.set_setting("offsets.retention.minutes", "1");
+    pair.mirror.set_setting("offsets.retention.check.interval.ms", "1000");
+    pair.source.start();
+    pair.mirror.start();
+    for topic in [TOPIC, OUTPUT] {
+        pair.source.create_topic(topic, &[1], &[]);
+        pair.source.produce_to(topic, 6, 10);
+        pair.source.commit_in(topic, 3);
+    }
+    pair.mirror.create_mirror(settings(".*"));
+    pair.mirror.sync();
+    pair.mirror.commit_in(TOPIC, 5);
+    for (offset, expected) in [(1, 3), (4, 4)] {
+        pair.source.commit_in(OUTPUT, offset);
+        pair.mirror.sync();
+        assert_eq!(pair.mirror.committed_in(OUTPUT), expected);
+    }
+    pair.world.run_for(ms(65_000));
+    assert_eq!(pair.mirror.committed_in(TOPIC), 3, "the group's own commit has not expired");
+    pair.source.delete_group();
+    pair.mirror.sync();
+    pair.mirror.sync();
+    assert_eq!(pair.mirror.committed_in(OUTPUT), 4);
+}
+
+#[test]
+fn a_partition_that_only_the_source_has_counts_as_stranded() {
+    let pair = Pair::in_sync(&[]);
+    pair.cut_link();
+    pair.source.retry("a partition", async |router| {
+        let topics = vec![CreatePartitionsTopic { name: TOPIC.into(), count: 2, assignments: None }];
+        router.request_any(CreatePartitionsRequest { topics, timeout_ms: 2_500, validate_only: false }, 3).await
+    });
+    let records = Some(Records::Chunks(vec![pair.source.batch((-1, -1), "key", Some(1)).finish().into()]));
+    let partition_data = [PartitionProduceData { index: 1, records }].into();
+    let topic_data = [TopicProduceData { name: TOPIC.into(), partition_data, ..Default::default() }].into();
+    let request = ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 2_500, topic_data };
+    pair.source.ask_leader(TOPIC, (request, 12), |reply| {
+        require(reply.message::<ProduceResponse<'_>>().responses[0].partition_responses[0].error_code == 0)
+    });
+    pair.mirror.fail_over();
+    assert_eq!(pair.mirror.status().some_uncounted, [format!("{TOPIC}-0")]);
+    pair.world.heal();
+    assert_eq!(pair.mirror.wait_for("the count", |status| status.uncounted == 0).stranded_offsets, 1);
+    let page: TopicPage = serde_json::from_value(pair.mirror.act(Action::Topics(None))).expect("the page is valid");
+    assert_eq!(Vec::from_iter(page.topics[0].partitions.iter().map(|it| it.is_missing)), [false, true]);
+
+    pair.source.set_config("read.only", "true");
+    let pair = pair.reversed();
+    pair.mirror.create_mirror(settings(".*"));
+    let outcome = pair.mirror.replace(TOPIC, true);
+    assert_eq!(outcome.stranded_offsets, Some(1));
+    assert!(outcome.refusal.is_some_and(|refusal| refusal.contains("partition 1 has stranded records")));
+}
+
+#[test]
+#[ignore = "long"]
+fn a_narrow_link_is_used_fully() {
+    let pair = Pair::start(1, 1);
+    pair.source.create_topic(TOPIC, &[1], &[]);
+    // The last batch alone takes longer than the time limit for silence.
+    pair.source.produce_to(TOPIC, 20, 50_000);
+    pair.source.produce_to(TOPIC, 1, 900_000);
+    pair.narrow_link(50_000);
+    let began = pair.world.now();
+    pair.mirror.create_mirror(settings(".*"));
+    pair.mirror.wait_for("the copy", |status| status.topics == 1 && status.lag_offsets == Some(0));
+    assert!(pair.world.now().since(began) < ms(50_000), "the link needs 38 s");
+}
+
+#[test]
+#[ignore = "long"]
+fn a_failover_ends_on_full_disks() {
+    let pair = Pair::start(1, 3);
+    pair.source.create_topic(TOPIC, &[1], &[]);
+    pair.source.begin_transaction(TOPIC);
+    pair.mirror.create_mirror(settings(".*"));
+    pair.mirror.move_to(&[1, 2, 3]);
+    pair.assert_equal(TOPIC);
+    pair.mirror.cluster.brokers().iter().for_each(|broker| broker.fill_disks(None, 8 << 20));
+    pair.world.run_for(ms(3_000));
+    pair.source.produce(1);
+    pair.mirror.wait_for_problem("disk is full");
+    pair.source.crash(1, CrashKind::Kill);
+    pair.mirror.fail_over();
+    assert_eq!(pair.mirror.read(TOPIC).aborted, [0]);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_partition_that_cannot_be_sealed_says_why() {
+    let pair = Pair::start(1, 4);
+    pair.source.create_topic(TOPIC, &[1], &[]);
+    pair.source.produce(10);
+    pair.mirror.create_mirror(settings(".*"));
+    pair.mirror.move_to(&[1, 4]);
+    pair.mirror.set_config("min.insync.replicas", "2");
+    pair.assert_equal(TOPIC);
+    pair.mirror.crash(4, CrashKind::Kill);
+    pair.world.run_for(ms(5_000));
+    pair.mirror.act(Action::Failover(None));
+    pair.mirror.wait_for_problem("too few local replicas");
+    pair.mirror.start();
+    pair.mirror.wait_until_writable();
+}
+
+#[test]
+fn a_promotion_waits_for_equal_configs() {
+    let pair = Pair::in_sync(&[]);
+    // The copy's own local retention must not exceed the total retention.
+    pair.mirror.set_config("local.retention.ms", "86400000");
+    pair.source.set_config("retention.ms", "3600000");
+    assert_promotion_waits(&pair.mirror, "has other configs");
+    pair.mirror.set_config("local.retention.ms", "60000");
+    pair.mirror.wait_until_writable();
+    assert_eq!(pair.mirror.configs()["retention.ms"], "3600000");
+}
+
+#[test]
+fn a_deleted_topic_does_not_delay_the_offsets() {
+    let pair = Pair::in_sync(&[]);
+    pair.source.create_topic(BULK, &[1], &[]);
+    pair.mirror.wait_for("the copy", |status| status.topics == 2);
+    pair.source.delete(BULK);
+    pair.source.commit_offset(7);
+    pair.world.run_for(ms(12_000));
+    assert_eq!(pair.mirror.committed_offset(), 7);
+}
+
+#[test]
+fn a_topic_without_a_copy_blocks_the_offsets_until_it_is_excluded() {
+    let pair = Pair::in_sync(&[]);
+    pair.mirror.create_topic(OUTPUT, &[1], &[]);
+    pair.source.create_topic(OUTPUT, &[1], &[]);
+    pair.source.commit_offset(7);
+    pair.mirror.wait_for_problem("has no copy");
+    assert_eq!(pair.mirror.committed_offset(), -1, "the offset is ahead of the output");
+    pair.mirror.try_exclude(&format!("{OUTPUT}|{BULK}")).expect("the cluster has level 2");
+    pair.source.create_topic(BULK, &[1], &[]);
+    pair.mirror.sync();
+    let status = pair.mirror.status();
+    assert_eq!((pair.mirror.committed_offset(), status.topics, status.ignored_topics), (7, 1, 0));
+}
+
+#[test]
+fn the_log_start_waits_for_the_group_offsets() {
+    let pair = Pair::in_sync(&[]);
+    pair.source.create_topic(OUTPUT, &[1], &[]);
+    let producer = pair.source.begin_transaction(OUTPUT);
+    pair.source.commit_offset(10);
+    pair.source.delete_records(10);
+    pair.world.run_for(ms(2_000));
+    pair.source.produce(1);
+    pair.world.run_for(ms(20_000));
+    assert_eq!((pair.mirror.committed_offset(), pair.mirror.offsets(TOPIC)), (-1, 0..11));
+    pair.source.end_transaction(producer, true);
+    pair.assert_equal(TOPIC);
+    assert_eq!(pair.mirror.committed_offset(), 10);
+}
+
+/// Returns the number of batches that `verify` finds on the source, and the time that it needs, in seconds.
+fn read_digests(pair: &Pair) -> (usize, u64) {
+    let began = pair.world.now();
+    let mut request =
+        DigestRequest { topic: TOPIC.to_owned(), partition: 0, of_source: true, offset: 0, of_records: false };
+    let mut count = 0;
+    loop {
+        let digests = pair.mirror.act(Action::Digests(request.clone()));
+        let digests: Digests = serde_json::from_value(digests).expect("the response has the documented type");
+        count += digests.batches.len();
+        request.offset = digests.next_offset;
+        if digests.next_offset >= digests.end {
+            return (count, pair.world.now().since(began).as_secs());
+        }
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn verification_obeys_the_rate_and_a_quota_of_the_source() {
+    let pair = Pair::in_sync(&[]);
+    pair.source.produce_to(TOPIC, 30, 50_000);
+    pair.assert_equal(TOPIC);
+    let limited = MirrorSettings { rate: Some(150_000), ..settings(".*") };
+    pair.mirror.act(Action::Alter {
+        before: settings(".*"),
+        after: limited.clone(),
+        retries: false,
+        excluded_topics: None,
+    });
+    assert!(matches!(read_digests(&pair), (40, 8..=12)));
+    pair.mirror.act(Action::Alter { before: limited, after: settings(".*"), retries: false, excluded_topics: None });
+    pair.source.retry("a quota", async |router| {
+        let entity = vec![EntityData { entity_type: "client-id".into(), entity_name: None }];
+        let ops = vec![OpData { key: "consumer_byte_rate".into(), value: 130_000.0, remove: false }];
+        let request = AlterClientQuotasRequest { entries: vec![EntryData { entity, ops }], validate_only: false };
+        router.request_any(request, 1).await
+    });
+    assert!(matches!(read_digests(&pair), (40, 1..)));
+}

@@ -145,8 +145,10 @@ impl Advice {
             ),
             Limit::ProducerBytes => (
                 "a shard's memory for producer state",
-                "a producer's first batch in a partition receives NOT_ENOUGH_REPLICAS or REQUEST_TIMED_OUT",
-                "Make applications reuse their producers, lower producer.id.expiration.min.ms, or increase --memory",
+                "new producers of the partitions with the most producers receive NOT_ENOUGH_REPLICAS or \
+                 REQUEST_TIMED_OUT",
+                "Make the applications that write to the largest partition reuse their producers, lower \
+                 producer.id.expiration.min.ms, or increase --memory",
             ),
             Limit::OpenTransactions => (
                 "a shard's open transactions",

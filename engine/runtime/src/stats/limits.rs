@@ -135,7 +135,7 @@ impl LimitStats {
     }
 
     /// Publishes a limit that applies to each of many things, such as groups. `largest` is the use and the name of the
-    /// largest one, or `None` if there is none.
+    /// largest one, or `None` if there is none. For a limit on their sum, the use is that sum.
     pub fn sample_largest(&self, largest: Option<(usize, &str)>, capacity: usize) {
         let (used, name) = largest.unwrap_or_default();
         self.sample(used, capacity);
@@ -175,7 +175,8 @@ pub struct LimitSummary {
     pub usage: Usage,
     /// The index of the fullest core.
     pub core: usize,
-    /// The name of the group or address that `usage` describes. Empty for other limits.
+    /// The name of the group or address that `usage` describes, or of the core's partition with the most producers.
+    /// Empty for other limits.
     pub largest: String,
     /// How often the limit has taken effect, on all cores together.
     pub reached: u64,

@@ -817,7 +817,7 @@ impl Shard {
                 .set(self.store.trash.bytes_in(&self.store.data_dirs.numbers()) as i64);
         }
         self.coordinators.sample_limits();
-        self.store.producers.sample_limits();
+        self.store.producers.sample_limits(|id| self.context.partition_name(id));
         self.fetch_sessions.borrow().sample_limits(self.context.io.now());
         self.shares.sample_limits();
         stats.journal.files.set(self.context.journal.files_in_use() as i64);

@@ -720,7 +720,8 @@ impl Partition {
         let timestamp = batch.pending_timestamp_type.map(|timestamp_type| (timestamp_type, batch.max_timestamp));
         let appended = log.append_with(journal, &view, self.role.epoch, 0, timestamp);
         if let Some(producer) = &batch.producer {
-            log.producers().protect(producer.id);
+            let id = log.id;
+            log.producers().protect(producer.id, id);
         }
         self.sample_state.count_produced(batch.record_count, batch.batch.len());
         if batch.is_transactional {

@@ -8,20 +8,25 @@
 //!
 //! A producer may repeat a batch during the *retry window*, `producer.id.expiration.min.ms`. A leader therefore
 //! *protects* each producer for that long after its last batch. Protected producers have their own list, and are never
-//! evicted. When that list is full, new producers are refused. A follower cannot refuse a producer, so it may have to
-//! evict one within its window. [`ProducerStore::evict`] reports that, and the partition then does not guess.
+//! evicted. As that list fills, new producers are refused, first in the partitions that have the most. A follower
+//! cannot refuse a producer, so it may have to evict one within its window. [`ProducerStore::evict`] reports that, and
+//! the partition then does not guess.
 //!
 //! Invariant: a producer that must not be evicted, such as one with an open transaction, is *pinned*. It counts towards
 //! the limit but is not linked into the list.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use engine_runtime::io::{Instant, Io};
 use engine_runtime::limits::PRODUCER_BYTES;
+use engine_runtime::memory::heap::{map_bytes, release_if_empty};
 use engine_runtime::memory::{Class, MemoryBudget, Reservation};
 use engine_runtime::stats::limits::Limit;
+
+use crate::log::PartitionId;
 
 /// Producers that a partition already knows may pin this fraction of the memory in addition to the usual half, so that
 /// new producers cannot starve them.
@@ -29,6 +34,15 @@ const KNOWN_PRODUCER_RESERVE_DIVISOR: usize = 16;
 
 /// This fraction of the capacity always remains for entries that are neither pinned nor protected.
 const MIN_EVICTABLE_DIVISOR: usize = 32;
+
+/// This fraction of the capacity for protected producers is reserved for partitions with few of them.
+const SMALL_PARTITION_RESERVE_DIVISOR: usize = 16;
+
+/// A partition with this many protected producers cannot use that reserve.
+const MAX_SMALL_PARTITION_PRODUCERS: usize = 32;
+
+/// A partition may have this many protected producers for each one that still fits outside the reserve.
+const FREE_CAPACITY_FACTOR: usize = 16;
 
 /// Limits the memory that one CPU core uses for producer state, by evicting the least recently used producers. Clones
 /// refer to the same tracker.
@@ -45,6 +59,9 @@ struct Inner {
     pinned: Cell<usize>,
     /// The number of protected producers, including those that are also pinned.
     protected: Cell<usize>,
+    /// The partitions that have protected producers, each with their number.
+    by_partition: RefCell<BTreeMap<PartitionKey, (u32, PartitionId)>>,
+    last_partition_key: Cell<PartitionKey>,
     retry_window: Duration,
 }
 
@@ -61,12 +78,33 @@ impl CoreBudget {
         self.limit / 2 / PRODUCER_BYTES
     }
 
-    /// Returns the number of protected producers from which new producers are refused. So many fit into the limit even
-    /// if each has a second copy of its state.
+    /// Returns the number of protected producers from which all new producers are refused. So many fit into the limit
+    /// even if each has a second copy of its state.
     fn max_protected(&self) -> usize {
         self.max_pinned() + self.limit / KNOWN_PRODUCER_RESERVE_DIVISOR / PRODUCER_BYTES
     }
+
+    /// Returns the number of protected producers from which only partitions with few of them admit new ones.
+    fn shared_capacity(&self) -> usize {
+        self.max_protected() - self.max_protected() / SMALL_PARTITION_RESERVE_DIVISOR
+    }
+
+    /// Returns the number of protected producers from which a partition refuses new ones, if the core has `total`.
+    ///
+    /// The threshold falls with the free capacity, like the dynamic buffer threshold of a network switch. A single
+    /// partition stops at 16/17 of the shared capacity, and several partitions stop at equal counts. Partitions that
+    /// fill one after another would soon leave nothing, so each gets only a few producers from the reserve.
+    fn partition_threshold(&self, total: usize) -> usize {
+        let reserve = self.max_protected() - self.shared_capacity();
+        let free_reserve = self.max_protected().saturating_sub(total).min(reserve);
+        let of_reserve = (MAX_SMALL_PARTITION_PRODUCERS * free_reserve).div_ceil(reserve.max(1));
+        of_reserve.max(FREE_CAPACITY_FACTOR * self.shared_capacity().saturating_sub(total))
+    }
 }
+
+/// Identifies a partition among those of one core. A [`PartitionId`] would make each entry of the LRU list larger.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PartitionKey(u32);
 
 /// A handle to a producer's entry in the LRU list.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
@@ -129,18 +167,24 @@ impl ProducerMemory {
         self.resize(bytes, 0);
         self.detach(handle);
         let mut order = self.0.order.borrow_mut();
-        self.0.protected.update(|count| count - usize::from(order.at(handle).is_protected));
+        self.unprotect(&mut order, handle);
         order.remove(handle);
     }
 
-    /// Returns true if a leader can protect one more producer, and otherwise counts the rejection.
-    pub(crate) fn admit_producer(&self) -> bool {
+    pub(super) fn new_partition_key(&self) -> PartitionKey {
+        self.0.last_partition_key.update(|key| PartitionKey(key.0.wrapping_add(1)));
+        self.0.last_partition_key.get()
+    }
+
+    /// Returns true if the leader of `partition` may protect one more producer, and otherwise counts the rejection.
+    pub(super) fn admit_producer(&self, partition: PartitionKey) -> bool {
         let Some(core) = &self.0.core else { return true };
         if planted!(ProducersWithoutBound) {
             return true;
         }
         self.end_protection(self.now());
-        let is_admitted = self.0.protected.get() < core.max_protected() && core.memory.admits_state();
+        let count = self.0.by_partition.borrow().get(&partition).map_or(0, |(count, _)| *count as usize);
+        let is_admitted = count < core.partition_threshold(self.0.protected.get()) && core.memory.admits_state();
         if !is_admitted {
             core.io.stats().limits[Limit::ProducerBytes].count_reached(1);
         }
@@ -149,12 +193,32 @@ impl ProducerMemory {
 
     /// Keeps a producer that was just used from eviction until it has been idle for the retry window. Does nothing if
     /// too many producers are protected.
-    pub(crate) fn protect(&self, handle: LruHandle) {
+    pub(super) fn protect(&self, handle: LruHandle, partition: PartitionKey, id: PartitionId) {
         let mut order = self.0.order.borrow_mut();
         let has_capacity = self.0.core.as_ref().is_some_and(|core| self.0.protected.get() < core.max_protected());
         if has_capacity && !order.at(handle).is_protected {
             order.set_protected(handle, true);
+            order.at(handle).partition = partition;
             self.0.protected.update(|count| count + 1);
+            let mut counts = self.0.by_partition.borrow_mut();
+            let before = map_bytes(&counts);
+            counts.entry(partition).or_insert((0, id)).0 += 1;
+            self.resize(before, map_bytes(&counts));
+        }
+    }
+
+    fn unprotect(&self, order: &mut LruList, handle: LruHandle) {
+        let Entry { is_protected: true, partition, .. } = *order.at(handle) else { return };
+        order.set_protected(handle, false);
+        self.0.protected.update(|count| count - 1);
+        let mut counts = self.0.by_partition.borrow_mut();
+        let (count, _) = counts.get_mut(&partition).expect("a protected producer is counted in its partition");
+        *count -= 1;
+        if *count == 0 {
+            let before = map_bytes(&counts);
+            counts.remove(&partition);
+            release_if_empty(&mut counts);
+            self.resize(before, map_bytes(&counts));
         }
     }
 
@@ -163,8 +227,7 @@ impl ProducerMemory {
         let mut order = self.0.order.borrow_mut();
         while order.oldest(true).is_some_and(|oldest| now.since(oldest.last_used) >= self.0.retry_window) {
             let handle = order.protected.oldest;
-            order.set_protected(handle, false);
-            self.0.protected.update(|count| count - 1);
+            self.unprotect(&mut order, handle);
         }
     }
 
@@ -224,13 +287,17 @@ impl ProducerMemory {
         is_admitted
     }
 
-    /// Publishes the memory of the protected producers, and the number of pinned producers.
-    pub(crate) fn sample_limits(&self) {
+    /// Publishes the memory of the protected producers, and the number of pinned producers. From half of the capacity
+    /// on, it also publishes the name of the partition with the most protected producers.
+    pub(crate) fn sample_limits(&self, name_of: impl FnOnce(PartitionId) -> Rc<str>) {
         let Some(core) = &self.0.core else { return };
         let limits = &core.io.stats().limits;
         self.end_protection(self.now());
-        limits[Limit::ProducerBytes]
-            .sample(self.0.protected.get() * PRODUCER_BYTES, core.max_protected() * PRODUCER_BYTES);
+        let total = self.0.protected.get();
+        let largest = || self.0.by_partition.borrow().values().max().copied();
+        let name = (total >= core.shared_capacity() / 2).then(largest).flatten().map(|(_, id)| name_of(id));
+        let sample = (total * PRODUCER_BYTES, name.as_deref().unwrap_or_default());
+        limits[Limit::ProducerBytes].sample_largest(Some(sample), core.shared_capacity() * PRODUCER_BYTES);
         limits[Limit::OpenTransactions].sample(self.0.pinned.get(), core.max_pinned());
     }
 
@@ -321,6 +388,8 @@ struct Entry {
     newer: LruHandle,
     is_linked: bool,
     is_protected: bool,
+    /// The partition in which the producer counts while it is protected.
+    partition: PartitionKey,
 }
 
 /// The null link at both ends of the list.
@@ -361,9 +430,16 @@ impl LruList {
     }
 
     fn add(&mut self, owner: Weak<dyn ProducerStore>, producer_id: i64) -> LruHandle {
-        let (older, newer, last_used) = (NIL, NIL, Instant::default());
-        let entry =
-            Entry { owner: Some(owner), producer_id, last_used, older, newer, is_linked: false, is_protected: false };
+        let entry = Entry {
+            owner: Some(owner),
+            producer_id,
+            last_used: Instant::default(),
+            older: NIL,
+            newer: NIL,
+            is_linked: false,
+            is_protected: false,
+            partition: PartitionKey::default(),
+        };
         if let Some(handle) = self.free.pop() {
             *self.at(handle) = entry;
             return handle;

@@ -29,9 +29,10 @@ use wire::record::batch::{BatchView, NO_SEQUENCE};
 use wire::record::control::{EndTransactionMarker, is_reset_marker, is_revoking_marker, parse_marker};
 
 use super::aborted::{AbortedTransaction, RevokedTransaction};
-use super::cache::{LruHandle, ProducerMemory, ProducerStore};
+use super::cache::{LruHandle, PartitionKey, ProducerMemory, ProducerStore};
 pub(crate) use super::changes::ProducerBatch;
 use super::changes::{Producer, ProducerChanges};
+use crate::log::PartitionId;
 
 /// The producer fields of an idempotent or transactional batch that is about to be appended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -92,6 +93,7 @@ pub struct ActiveProducer {
 pub(crate) struct ProducerStates {
     states: Rc<RefCell<ProducerTable>>,
     memory: ProducerMemory,
+    key: PartitionKey,
 }
 
 /// The state of a partition's idempotent and transactional producers, by producer id. `ProducerMemory` also refers to
@@ -356,6 +358,7 @@ impl ProducerStates {
             self.memory.unregister(slot.lru_handle, slot.bytes());
         }
         self.memory = memory.clone();
+        self.key = memory.new_partition_key();
         if let Some(evicted) = &mut self.states.borrow_mut().evicted {
             evicted.until.get_or_insert(memory.now() + memory.retry_window());
         }
@@ -442,7 +445,7 @@ impl ProducerStates {
     /// # Errors
     /// Both errors are retriable.
     /// - `REQUEST_TIMED_OUT` if the batch may be in the log, because its producer may have been evicted early.
-    /// - `NOT_ENOUGH_REPLICAS` if there is no memory for a new producer.
+    /// - `NOT_ENOUGH_REPLICAS` if the partition's share of the memory has no space for a new producer.
     pub(crate) fn admit(&self, producer_id: i64, check: SequenceCheck) -> Result<(), ErrorCode> {
         let is_new = !self.contains(producer_id);
         // A producer that has returned after its eviction has lost its earlier batches.
@@ -451,7 +454,7 @@ impl ProducerStates {
             self.memory.count_refusal();
             return Err(ErrorCode::RequestTimedOut);
         }
-        if is_new && !self.memory.admit_producer() { Err(ErrorCode::NotEnoughReplicas) } else { Ok(()) }
+        if is_new && !self.memory.admit_producer(self.key) { Err(ErrorCode::NotEnoughReplicas) } else { Ok(()) }
     }
 
     /// Returns the lowest and the highest id of the evicted producers that may still repeat a batch.
@@ -462,9 +465,9 @@ impl ProducerStates {
     }
 
     /// Keeps the state of a client whose batch the leader has just appended, for as long as it may repeat the batch.
-    pub(crate) fn protect(&self, producer_id: i64) {
+    pub(crate) fn protect(&self, producer_id: i64, partition: PartitionId) {
         if let Some(slot) = self.states.borrow().slots.get(&producer_id) {
-            self.memory.protect(slot.lru_handle);
+            self.memory.protect(slot.lru_handle, self.key, partition);
         }
     }
 

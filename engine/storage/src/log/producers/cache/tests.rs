@@ -1,6 +1,6 @@
 use engine_runtime::io::sim::{Faults, World};
 use engine_runtime::limits::MIN_MEMORY_PER_CORE;
-use wire::protocol::ErrorCode;
+use wire::protocol::{ErrorCode, Uuid};
 use wire::record::BatchBuilder;
 use wire::record::batch::BatchView;
 use wire::record::control::{EndTransactionMarker, end_transaction_marker};
@@ -11,23 +11,27 @@ use crate::log::producers::state::{IncomingBatch, ProducerStates, SequenceCheck}
 
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A core's producer memory, shared by two partitions.
+/// A core's producer memory, shared by several partitions.
 struct Core {
     world: World,
     budget: MemoryBudget,
     memory: ProducerMemory,
-    partitions: [ProducerStates; 2],
+    partitions: Vec<ProducerStates>,
     end: i64,
 }
 
 impl Core {
     fn new() -> Core {
+        Core::with_partitions(2)
+    }
+
+    fn with_partitions(count: usize) -> Core {
         let world = World::new(1, Faults::none());
         let node = world.add_node();
         let io = world.block_on(node, |io| async move { io });
         let budget = MemoryBudget::new(MIN_MEMORY_PER_CORE);
         let memory = ProducerMemory::new(io, &budget, HOUR);
-        let mut partitions = <[ProducerStates; 2]>::default();
+        let mut partitions = Vec::from_iter((0..count).map(|_| ProducerStates::default()));
         partitions.iter_mut().for_each(|states| states.count_in(&memory, 0));
         Core { world, budget, memory, partitions, end: 0 }
     }
@@ -52,6 +56,22 @@ impl Core {
         self.assert_within_limit();
     }
 
+    /// Appends the first batch of a new producer as a leader does. Returns false if the producer is refused.
+    fn add_producer(&mut self, partition: usize) -> bool {
+        let id = self.end;
+        let is_admitted = self.partitions[partition].admit(id, SequenceCheck::Append).is_ok();
+        if is_admitted {
+            self.append(partition, id, 0, false);
+            self.partitions[partition].protect(id, partition_id(partition));
+        }
+        is_admitted
+    }
+
+    /// Adds producers to `partitions` in turn, until all of them refuse.
+    fn leak(&mut self, partitions: std::ops::Range<usize>) {
+        while partitions.clone().filter(|partition| self.add_producer(*partition)).count() > 0 {}
+    }
+
     fn assert_within_limit(&self) {
         let (used, limit) = (self.budget.used(Class::Producers), self.budget.limit(Class::Producers));
         assert!(used <= limit, "{used} of {limit} bytes");
@@ -65,6 +85,39 @@ impl Core {
     fn capacity() -> i64 {
         let bytes = MemoryBudget::new(MIN_MEMORY_PER_CORE).limit(Class::Producers);
         bytes as i64 / PRODUCER_BYTES as i64
+    }
+}
+
+fn partition_id(partition: usize) -> PartitionId {
+    PartitionId { topic_id: Uuid([1; 16]), partition: partition as i32 }
+}
+
+#[test]
+fn one_partition_can_use_most_of_the_capacity_and_is_named() {
+    let mut core = Core::with_partitions(3);
+    assert!(core.add_producer(0) && core.add_producer(2));
+    core.leak(1..2);
+    let max_protected = core.memory.0.core.as_ref().expect("the memory has a limit").max_protected();
+    assert!(core.partitions[1].len() > max_protected * 85 / 100, "{} of {max_protected}", core.partitions[1].len());
+    let mut named = None;
+    core.memory.sample_limits(|id| named.insert(id).to_id_string().into());
+    assert_eq!(named, Some(partition_id(1)));
+    assert_eq!(core.partitions[1].admit(2, SequenceCheck::Append), Ok(()), "a known producer continues");
+    core.world.run_for(HOUR);
+    assert!(core.add_producer(1));
+    assert_eq!(Vec::from_iter(core.memory.0.by_partition.borrow().values().copied()), [(1, partition_id(1))]);
+    core.partitions.clear();
+    assert_eq!(core.budget.used(Class::Producers), 0);
+}
+
+#[test]
+fn a_leak_leaves_capacity_for_a_partition_with_few_producers() {
+    for (leaking, at_once) in [(1, 1), (2, 2), (30, 30), (200, 200), (12, 1)] {
+        let mut core = Core::with_partitions(leaking + 1);
+        (0..leaking).step_by(at_once).for_each(|first| core.leak(first..first + at_once));
+        assert!((0..3).all(|_| core.add_producer(leaking)), "{leaking} partitions, {at_once} at once");
+        let kept: usize = core.partitions.iter().map(ProducerStates::len).sum();
+        assert_eq!(kept, core.end as usize, "no producer is evicted");
     }
 }
 
@@ -198,7 +251,7 @@ fn producer_evicted_before_drain_can_return() {
 fn replicated_producers_do_not_evict_a_protected_one() {
     let mut core = Core::new();
     core.append(0, 1, 0, false);
-    core.partitions[0].protect(1);
+    core.partitions[0].protect(1, partition_id(0));
     (0..2 * Core::capacity()).for_each(|id| drop(core.append(1, id, 0, false)));
     assert!(core.contains(0, 1));
     core.world.run_for(HOUR);

@@ -15,6 +15,7 @@ use testkit::CapturedLog;
 use wire::protocol::messages::add_partitions_to_txn::{AddPartitionsToTxnRequest, AddPartitionsToTxnTopic};
 use wire::protocol::messages::api_versions::ApiVersionsRequest;
 use wire::protocol::messages::consumer_group_heartbeat::ConsumerGroupHeartbeatRequest;
+use wire::protocol::messages::corelog_node_stats::CorelogNodeStatsRequest;
 use wire::protocol::messages::create_acls::CreateAclsRequest;
 use wire::protocol::messages::end_txn::EndTxnRequest;
 use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
@@ -289,13 +290,17 @@ impl Producer {
             let added = client.request(&request, 3).await;
             assert_eq!(added.results_by_topic_v3_and_below[0].results_by_partition[0].partition_error_code, 0);
         }
+        self.send_to(client, "t").await
+    }
+
+    async fn send_to(&self, client: &mut Client, topic: &str) -> Result<Vec<i64>, i16> {
         let batch = BatchBuilder::new().producer(self.id, self.epoch, self.sequence);
         let mut batch = batch.transactional(self.transactional_id.is_some());
         batch.append(-1, None, Some(b"value"), &[]);
         let records = Some(Records::Chunks(vec![batch.finish().into()]));
         let partition_data = (0..PARTITIONS).map(|index| PartitionProduceData { index, records: records.clone() });
         let data =
-            TopicProduceData { name: "t".into(), partition_data: partition_data.collect(), ..Default::default() };
+            TopicProduceData { name: topic.into(), partition_data: partition_data.collect(), ..Default::default() };
         let transactional_id = self.transactional_id.as_deref().map(Into::into);
         let request = ProduceRequest { acks: -1, timeout_ms: 10_000, transactional_id, topic_data: [data].into() };
         let response = client.request(&request, 11).await;
@@ -362,6 +367,32 @@ fn producers() {
                 Producer { id, ..Producer::default() }.send(&mut client).await.expect("new producers are accepted");
             }
         }
+    });
+}
+
+#[test]
+fn a_client_that_leaks_producers_does_not_lock_out_other_topics() {
+    observe(&[], |observer, mut client| async move {
+        let largest = async |client: &mut Client| {
+            let response = client.request(&CorelogNodeStatsRequest { body: b"{}".to_vec().into() }, 0).await;
+            let stats: serde_json::Value = serde_json::from_slice(&response.body).expect("the body is JSON");
+            stats["producer_memory"]["largest_partition"].as_str().map(str::to_owned)
+        };
+        client.create_topic("t", PARTITIONS).await;
+        client.create_topic("u", PARTITIONS).await;
+        assert_eq!(largest(&mut client).await, None);
+        let mut last = Ok(Vec::new());
+        for id in 0..120 {
+            last = Producer { id, ..Producer::default() }.send(&mut client).await;
+        }
+        assert_eq!(last, Err(E::NotEnoughReplicas.code()));
+        for id in 1_000..1_003 {
+            let producer = Producer { id, ..Producer::default() };
+            producer.send_to(&mut client, "u").await.expect("a partition with few producers admits a new one");
+        }
+        observer.assert_reached(Limit::ProducerBytes, "reuse").await;
+        observer.assert_lines(Limit::ProducerBytes, "ERROR", 1, "largest=\"t-");
+        assert!(largest(&mut client).await.is_some_and(|name| name.starts_with("t-")));
     });
 }
 

@@ -15,7 +15,7 @@ use crate::handlers::access::allows;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::response_memory::wait_for_memory;
 use crate::security::authorizer::{Operation, Resource};
-use crate::stats::node::{core_reports, dir_reports, disk_reports, latencies, storage_faults};
+use crate::stats::node::{core_reports, dir_reports, disk_reports, latencies, producer_memory, storage_faults};
 use crate::stats::ranking::Ranking;
 use crate::stats::report::{MAX_REPORT_ROWS, NodeStats, NodeStatsRequest, TopicReport};
 
@@ -86,6 +86,9 @@ async fn report(broker: &Broker, context: &RequestContext, request: NodeStatsReq
         unresponsive_cores,
         faults: storage_faults(&cores, &node.data_dirs),
         is_vote_missing: cores.iter().any(|core| core.replication.is_vote_missing.get() > 0),
+        producer_memory: producer_memory(&cores, |topic| {
+            allows(broker, context, Operation::Describe, Resource::Topic(topic))
+        }),
         ..NodeStats::default()
     };
     (report.topics, report.omitted_topics) = busiest_topics(broker, context, request.max_topics).await;

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use engine_runtime::stats::limits::{Limit, LimitSummary};
 use engine_runtime::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, FullReason, Gauge, Histogram};
 
-use super::report::{CoreReport, DirReport, DiskReport, Latencies, StorageFaults};
+use super::report::{CoreReport, DirReport, DiskReport, Latencies, ProducerMemoryReport, StorageFaults};
 
 /// Returns a report for each of `cores`. The first `shards` of them are shards.
 pub(crate) fn core_reports(cores: &[Arc<CoreStats>], cpus: &[usize], shards: usize) -> Vec<CoreReport> {
@@ -94,6 +95,18 @@ pub(crate) fn storage_faults(cores: &[Arc<CoreStats>], data_dirs: &[PathBuf]) ->
         corrupt_ranges: sum(|core| &core.housekeeping.corrupt_ranges),
         stalled_uploads: sum(|core| &core.remote.stalled_partitions),
         stalled_dead_letters: sum(|core| &core.dead_letters.stalled_partitions),
+    }
+}
+
+/// Returns the memory for producer state on the fullest of `cores`. It names a partition only if `is_visible` accepts
+/// its topic.
+pub(crate) fn producer_memory(cores: &[Arc<CoreStats>], is_visible: impl Fn(&str) -> bool) -> ProducerMemoryReport {
+    let LimitSummary { usage, largest, .. } = LimitSummary::new(Limit::ProducerBytes, cores);
+    let is_named = largest.rsplit_once('-').is_some_and(|(topic, _)| is_visible(topic));
+    ProducerMemoryReport {
+        used_bytes: usage.used as u64,
+        capacity_bytes: usage.capacity as u64,
+        largest_partition: is_named.then_some(largest),
     }
 }
 

@@ -60,6 +60,21 @@ pub struct NodeStats {
     pub faults: StorageFaults,
     /// True if the node should vote in the controller quorum but cannot.
     pub is_vote_missing: bool,
+    /// The memory for producer state on the fullest shard.
+    pub producer_memory: ProducerMemoryReport,
+}
+
+/// The memory that a shard uses for its recently active producers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProducerMemoryReport {
+    /// The bytes in use.
+    pub used_bytes: u64,
+    /// The bytes at which only partitions with few producers admit new ones.
+    pub capacity_bytes: u64,
+    /// The partition with the most producers, such as `orders-3`. `None` if less than half of the capacity is in use,
+    /// or if the caller may not describe the topic.
+    pub largest_partition: Option<String>,
 }
 
 /// The problems of a broker's storage. The default is that there are none.

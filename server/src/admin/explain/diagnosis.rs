@@ -17,6 +17,7 @@ pub(in crate::admin) fn diagnose(facts: &Facts, subject: &Subject) -> Explanatio
     match subject {
         Subject::Partition(_) | Subject::Topic(_) => {
             findings.extend(of_partitions().into_iter().chain(mirrors::diagnose(facts, subject)));
+            findings.extend(nodes::producers_of_topics(facts));
         }
         Subject::Group(_) => {
             let is_share =

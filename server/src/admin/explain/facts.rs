@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use corelog_broker::stats::report::StorageFaults;
+use corelog_broker::stats::report::{ProducerMemoryReport, StorageFaults};
 use corelog_broker::stats::summary::PartitionCounts;
 use engine::mirror::api::{MirrorStatus, TopicStatus};
 use engine_control::controller::operations::api::{BalanceReport, Goal, NodeLoad, OperationStatus};
@@ -88,6 +88,7 @@ pub(in crate::admin) struct NodeFacts {
     /// True if the broker reports that it should vote but cannot.
     pub expects_vote: bool,
     pub faults: StorageFaults,
+    pub producer_memory: ProducerMemoryReport,
     pub stalled_cores: Vec<usize>,
     pub dirs: Vec<DirFacts>,
 }

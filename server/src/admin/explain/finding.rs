@@ -61,6 +61,7 @@ pub(crate) enum Cause {
     CorruptRecords,
     UploadsStalled,
     DeadLettersStalled,
+    TooManyProducers,
     NodeCatchingUp,
     UnderReplicated,
     ReplicaCatchingUp,

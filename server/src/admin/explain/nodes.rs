@@ -11,6 +11,9 @@ use crate::admin::units::{count, number, size};
 /// A disk is nearly full if less than this percentage is free.
 const NEARLY_FULL_PERCENT: i64 = 10;
 
+/// The use of the memory for producers that is reported. A single partition refuses new producers from 94 % on.
+const MANY_PRODUCERS_PERCENT: u64 = 90;
+
 /// The unhealthy partitions among some, each counted under its worst condition.
 #[derive(Default)]
 pub(super) struct Impact<'f> {
@@ -89,6 +92,7 @@ pub(super) fn diagnose(facts: &Facts, id: i32) -> Vec<Finding> {
         node.corruption(),
         node.uploads(),
         dead_letters(facts, id),
+        producers(facts, id),
     ];
     findings.into_iter().flatten().chain(node.disks()).collect()
 }
@@ -107,6 +111,30 @@ pub(super) fn dead_letters(facts: &Facts, id: i32) -> Option<Finding> {
             Command::ListTopics,
         );
     Some(finding)
+}
+
+/// Returns the finding that node `id` refuses new producers, or is about to.
+pub(super) fn producers(facts: &Facts, id: i32) -> Option<Finding> {
+    let memory = &facts.nodes.get(&id)?.producer_memory;
+    let percent = memory.used_bytes.saturating_mul(100).checked_div(memory.capacity_bytes)?;
+    (percent >= MANY_PRODUCERS_PERCENT).then(|| {
+        let culprit =
+            memory.largest_partition.as_ref().map_or(String::new(), |name| format!(", and {name} has the most"));
+        let summary = format!("A shard of node {id} has too many producers{culprit}.");
+        Finding::new(Cause::TooManyProducers, summary)
+            .detail(format!("They use {percent} % of its memory for producers."))
+            .detail("Near the limit, the partitions with the most producers refuse new ones with NOT_ENOUGH_REPLICAS.")
+            .step("find the application that keeps creating producers, and make it reuse them", None)
+            .step("lower producer.id.expiration.min.ms, or increase --memory", None)
+    })
+}
+
+/// Returns the findings of [`producers`] that name a topic of the partitions in `facts`.
+pub(super) fn producers_of_topics(facts: &Facts) -> impl Iterator<Item = Finding> {
+    facts.nodes.iter().filter_map(|(id, node)| {
+        let (topic, _) = node.producer_memory.largest_partition.as_ref()?.rsplit_once('-')?;
+        producers(facts, *id).filter(|_| facts.partitions.keys().any(|it| it.topic == topic))
+    })
 }
 
 fn unknown(facts: &Facts, id: i32) -> Finding {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use corelog_broker::stats::report::StorageFaults;
+use corelog_broker::stats::report::{ProducerMemoryReport, StorageFaults};
 use engine::mirror::api::{MirrorStatus, PartitionStatus, State, Stop, StopReason, TopicStatus};
 
 use super::command::{Command, Subject};
@@ -183,6 +183,23 @@ fn directories_are_offline_nearly_full_or_full() {
         node(&mut facts, 1).faults = faults;
         assert_eq!(diagnosis::diagnose(&facts, &Subject::Node(1)).findings[0].summary, summary);
     }
+}
+
+#[test]
+fn the_partition_with_the_most_producers_is_named() {
+    let summaries = |used_bytes, partition: &str, subject: Subject| {
+        let mut facts = cluster(1);
+        let largest_partition = Some(partition.to_owned());
+        node(&mut facts, 0).producer_memory =
+            ProducerMemoryReport { used_bytes, capacity_bytes: 100, largest_partition };
+        Vec::from_iter(diagnosis::diagnose(&facts, &subject).findings.into_iter().map(|it| it.summary))
+    };
+    for subject in [Subject::Cluster, Subject::Node(0), Subject::Partition(id(0))] {
+        assert!(summaries(89, "orders-0", subject.clone()).is_empty());
+        let expected = "A shard of node 0 has too many producers, and orders-0 has the most.";
+        assert_eq!(summaries(94, "orders-0", subject), [expected]);
+    }
+    assert!(summaries(94, "orders-old-0", Subject::Partition(id(0))).is_empty());
 }
 
 #[test]

@@ -77,7 +77,7 @@ pub(crate) const GROUP_CONFIGS: &[ResourceConfigDef] = configs! {
     supported("consumer.session.timeout.ms", T::Int, "45000", V::AtLeast(1),
         Some(["group.consumer.session.timeout.ms", "group.consumer.min.session.timeout.ms",
         "group.consumer.max.session.timeout.ms"])),
-    /// Whether the dead letters of this share group have the key and value of their records.
+    /// Whether the dead letters of this share group have the key, value and headers of their records.
     supported("errors.deadletterqueue.copy.record.enable", T::Boolean, "false", V::Any, None),
     /// The topic that receives a dead letter for each record that this share group rejects or fails to process. Empty
     /// for none.

@@ -342,7 +342,7 @@ fn span(batch: &BatchView<'_>) -> Span {
 ///
 /// Kafka does deliver control batches. But librdkafka does not acknowledge one that arrives by itself, which stalls the
 /// partition until the delivery count limit is reached.
-fn hidden<'b>(views: impl Iterator<Item = BatchView<'b>>, transactions: &[(i64, i64)]) -> Vec<Span> {
+pub(super) fn hidden<'b>(views: impl Iterator<Item = BatchView<'b>>, transactions: &[(i64, i64)]) -> Vec<Span> {
     let mut upcoming: Vec<(i64, i64)> = transactions.to_vec();
     upcoming.sort_unstable_by_key(|(_, first_offset)| std::cmp::Reverse(*first_offset));
     let mut open = BTreeSet::new();

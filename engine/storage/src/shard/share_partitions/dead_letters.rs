@@ -6,6 +6,8 @@
 //! limit.
 //!
 //! Invariant: a record is archived only after its dead letter is committed, or after its group has lost its queue.
+//! Members acquire whole ranges, so an archiving offset may have no deliverable record. Such an offset gets no letter,
+//! but only if a read of the log proves that.
 
 mod batch;
 
@@ -25,6 +27,7 @@ use wire::protocol::ErrorCode;
 use wire::record::batches;
 
 use self::batch::{LetterBatch, Source};
+use super::acquire::hidden;
 use super::{Shares, State};
 use crate::shard::message::{PartitionId, ReadFrom, Reply, Request};
 use crate::shard::produce::queue::APPEND_TIMEOUT;
@@ -183,14 +186,13 @@ impl Shares {
         let source = Source { topic: source_topic.name.clone(), partition: id.partition, group };
         let copies_records = queue.copies_records;
         drop(image);
-        let mut batch = LetterBatch::new(&self.context, source, letters, max_bytes);
-        if copies_records {
-            let copied = self.copy_records(id, &mut batch, waits_for_repair).await;
-            copied.or_else(|reason| if batch.is_empty() { Err(reason) } else { Ok(()) })?;
-        } else {
-            batch.add_without_records(i64::MAX);
+        let mut batch = LetterBatch::new(&self.context, source, letters, max_bytes, copies_records);
+        let filled = self.read_records(id, group, &mut batch, waits_for_repair).await;
+        let (records, spans) = batch.finish();
+        if spans.is_empty() {
+            return filled.and(Err("the node has no memory for a large record now".into()));
         }
-        let (records, spans) = batch.finish().ok_or("the node has no memory for a large record now")?;
+        let Some(records) = records else { return Ok(spans) };
         let reply = self.router.get().route_to_leader(to, Request::Append(to, records));
         let timeout = async {
             self.context.io.sleep(2 * APPEND_TIMEOUT).await;
@@ -202,32 +204,49 @@ impl Shares {
             Some(Reply::Append(error)) => return Err(format!("partition {} returns {}", to.partition, error.name())),
             _ => return Err(format!("the leader of partition {} does not respond", to.partition)),
         }
-        let count = spans.iter().map(|span| (span.last - span.first + 1) as u64).sum();
-        self.context.io.stats().dead_letters.written.add(count);
+        self.context.io.stats().dead_letters.written.add(batch.letter_count);
         Ok(spans)
     }
 
     /// Fills `batch` from the log. A record that is deleted or beyond repair gets a dead letter without its key
     /// and value.
-    async fn copy_records(
+    async fn read_records(
         &self,
         id: PartitionId,
+        group: &str,
         batch: &mut LetterBatch<'_>,
         waits_for_repair: bool,
     ) -> Result<(), String> {
+        let read_committed = self.share_rules(group).read_committed;
         while let Some(offset) = batch.next_offset() {
             let max_bytes = batch.target_bytes();
-            let read = self.fetcher.read_part(&ReadFrom::new(id, offset, max_bytes), false, max_bytes, true).await;
+            let from = ReadFrom::new(id, offset, max_bytes);
+            let read = self.fetcher.read_part(&from, read_committed, max_bytes, true).await;
             let start = self.context.partitions.borrow().get(&id).map(|it| it.log.borrow().earliest_offset());
+            let holes = self.context.partitions.borrow().get(&id).map_or(0, |it| it.log.borrow().bounds().holes);
             match read.error {
                 ErrorCode::OffsetOutOfRange if start > Some(offset) => batch.add_without_records(start.unwrap_or(0)),
                 // A lost object in the remote store may yet be restored.
                 ErrorCode::CorruptMessage if !waits_for_repair && !self.fetcher.is_remote(id, offset) => {
                     batch.add_without_records(offset + 1);
                 }
+                // Letters that need nothing from their records do not wait for a failed disk or remote store.
+                ErrorCode::CorruptMessage | ErrorCode::KafkaStorageError
+                    if !waits_for_repair && !batch.copies_records =>
+                {
+                    batch.add_without_records(i64::MAX);
+                }
                 ErrorCode::None => {
-                    for stored in read.records.iter().flat_map(|chunk| batches(chunk)).map_while(Result::ok) {
-                        batch.add_records_of(&stored).await;
+                    let views = || read.records.iter().flat_map(|chunk| batches(chunk)).map_while(Result::ok);
+                    let mut hidden = hidden(views(), &read.aborted_transactions).into_iter().peekable();
+                    for stored in views() {
+                        // Above `holes`, missing batches are not the work of compaction.
+                        batch.skip_to(stored.base_offset().min(if read.is_remote { i64::MAX } else { holes }));
+                        batch.add_without_records(stored.base_offset());
+                        match hidden.next_if(|span| span.first == stored.base_offset()) {
+                            Some(span) => batch.skip_to(span.last + 1),
+                            None => batch.add_records_of(&stored).await,
+                        }
                     }
                     if batch.next_offset() == Some(offset) {
                         return Err(format!("the record at offset {offset} is not readable yet"));

@@ -1,4 +1,5 @@
-//! The check that each record whose rejection was acknowledged has a dead letter (KIP-1191).
+//! The check that each record whose rejection was acknowledged has a dead letter (KIP-1191), and that an offset
+//! without a record has none.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,11 +33,25 @@ impl DeadLetters {
     /// Describes a rejected record that still exists and has no dead letter, or returns `None` if there is none.
     pub(super) fn first_missing(&self, workload: &Workload) -> Option<String> {
         let history = workload.history.borrow();
-        let exists = |(id, offset): &&(PartitionId, i64)| history.exists(*id) && *offset >= history.offsets(*id).start;
+        let exists = |(id, offset): &&(PartitionId, i64)| {
+            history.exists(*id) && *offset >= history.offsets(*id).start && !history.may_be_compacted_at(*id, *offset)
+        };
         let (id, offset) = self.rejected.iter().filter(exists).find(|(id, offset)| {
             !self.is_truncated && !self.found.contains(&(history.topic_name(*id).to_owned(), id.partition, *offset))
         })?;
         Some(format!("no dead letter for offset {offset} of {}", history.name(*id)))
+    }
+
+    /// Describes a dead letter for an offset without a deliverable record, or returns `None` if there is none. A later
+    /// read can still reveal the record, or that the offset is deleted.
+    pub(super) fn first_unexpected(&self, workload: &Workload) -> Option<String> {
+        let history = workload.history.borrow();
+        // The history forgets the records that were lost with an earlier cluster.
+        let mut checked = self.found.iter().filter(|_| workload.generation == 0);
+        let (topic, partition, offset) = checked.find(|(topic, partition, offset)| {
+            !history.may_deliver(topic, *partition, *offset, workload.layout.shares_committed)
+        })?;
+        Some(format!("a dead letter without a record, for offset {offset} of {topic}-{partition}"))
     }
 
     /// Fetches once from each partition of the queue.

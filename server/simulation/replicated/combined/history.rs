@@ -333,6 +333,20 @@ impl History {
         self.rules_of(id).is_compacted
     }
 
+    /// Returns true if compaction may remove the record at `offset`.
+    pub(super) fn may_be_compacted_at(&self, id: PartitionId, offset: i64) -> bool {
+        self.partitions[&id].offsets.get(&offset).is_some_and(|record| self.may_be_compacted(*record))
+    }
+
+    /// Returns true if a share group can receive a record at `offset`, or if the offset is deleted. Every topic that
+    /// has had the name `topic` counts.
+    pub(super) fn may_deliver(&self, topic: &str, partition: i32, offset: i64, is_read_committed: bool) -> bool {
+        let is_visible = |record: &RecordId| !is_read_committed || self.is_committed(*record) != Some(false);
+        let mut named =
+            self.partitions.iter().filter(|(id, _)| id.partition == partition && self.topic_name(**id) == topic);
+        named.any(|(id, it)| !self.exists(*id) || offset < it.start || it.offsets.get(&offset).is_some_and(is_visible))
+    }
+
     /// Returns true if compaction may remove the record.
     fn may_be_compacted(&self, number: RecordId) -> bool {
         let Record { sent, offset, .. } = &self.records[number];

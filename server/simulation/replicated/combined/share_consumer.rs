@@ -28,7 +28,7 @@ pub(super) const GROUP: &str = "share group";
 const GROUP_RESOURCE: i8 = 32;
 const ACCEPT: i8 = 1;
 const REJECT: i8 = 3;
-/// With a dead-letter queue, the member rejects the offsets that are multiples of this number.
+/// With a dead-letter queue, the member rejects the offsets that are multiples of this number, including gaps.
 const REJECTION_PERIOD: i64 = 5;
 
 /// Chooses the group's configs before its member starts.
@@ -70,7 +70,11 @@ pub(super) async fn consume(workload: Rc<Workload>, router: Router) {
         received: BTreeSet::new(),
         dead_letters: DeadLetters::default(),
     };
-    while let Some(unfinished) = member.unfinished().or_else(|| member.dead_letters.first_missing(&workload)) {
+    while let Some(unfinished) = member
+        .unfinished()
+        .or_else(|| member.dead_letters.first_missing(&workload))
+        .or_else(|| member.dead_letters.first_unexpected(&workload))
+    {
         workload.set_status(GROUP, unfinished);
         if member.poll().await.is_err() {
             member.router.back_off().await;
@@ -192,7 +196,7 @@ impl Member {
                 let acknowledgement_batches = ranges.iter().map(|range| AcknowledgementBatch {
                     first_offset: *range.start(),
                     last_offset: *range.end(),
-                    acknowledge_types: range.clone().map(|offset| self.verdict(id, offset)).collect(),
+                    acknowledge_types: range.clone().map(|offset| self.verdict(offset)).collect(),
                 });
                 let acknowledgement_batches: Vec<_> = acknowledgement_batches.collect();
                 if !acknowledgement_batches.is_empty() {
@@ -208,8 +212,8 @@ impl Member {
         require(!has_failed)
     }
 
-    fn verdict(&self, id: PartitionId, offset: i64) -> i8 {
-        let is_bad = offset % REJECTION_PERIOD == 0 && self.received.contains(&(id, offset));
+    fn verdict(&self, offset: i64) -> i8 {
+        let is_bad = offset % REJECTION_PERIOD == 0;
         if is_bad && self.workload.has(Feature::DeadLetters) { REJECT } else { ACCEPT }
     }
 
@@ -241,7 +245,8 @@ impl Member {
                 let sent = sent.filter(|it| it.partition_index == id.partition);
                 for batch in sent.flat_map(|it| &it.acknowledgement_batches) {
                     let rejected = (batch.first_offset..).zip(&batch.acknowledge_types).filter(|it| *it.1 == REJECT);
-                    rejected.for_each(|(offset, _)| self.dead_letters.expect(id, offset));
+                    let records = rejected.filter(|(offset, _)| self.received.contains(&(id, *offset)));
+                    records.for_each(|(offset, _)| self.dead_letters.expect(id, offset));
                 }
             }
         }

@@ -20,6 +20,7 @@
 //! Assignments and member metadata are opaque bytes, except that a consumer's subscribed topics are parsed.
 
 mod join;
+mod members;
 mod memory;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,6 +40,7 @@ use wire::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupResponse};
 use wire::protocol::value::{decode_value, encode_key, encode_value};
 use wire::protocol::{DecodeError, Decoder, ErrorCode, Message, Str};
 
+use self::members::{Members, PendingJoins};
 use super::membership::millis;
 use super::subscriptions::TopicNames;
 use super::{Client, GroupContext, GroupReply};
@@ -181,11 +183,10 @@ pub(crate) struct ClassicGroup {
     protocol_type: Option<String>,
     protocol: Option<String>,
     leader: Option<String>,
-    members: BTreeMap<String, Member>,
+    members: Members,
     /// Member ids by instance id.
     instances: BTreeMap<String, String>,
-    /// Member ids returned with MEMBER_ID_REQUIRED whose clients have not rejoined yet, with their expiry times.
-    pending_joins: BTreeMap<String, u64>,
+    pending_joins: PendingJoins,
     pending_syncs: BTreeSet<String>,
     join_deadline: Option<JoinDeadline>,
     sync_deadline: Option<u64>,
@@ -212,9 +213,9 @@ impl ClassicGroup {
             protocol_type: None,
             protocol: None,
             leader: None,
-            members: BTreeMap::new(),
+            members: Members::default(),
             instances: BTreeMap::new(),
-            pending_joins: BTreeMap::new(),
+            pending_joins: PendingJoins::default(),
             pending_syncs: BTreeSet::new(),
             join_deadline: None,
             sync_deadline: None,
@@ -272,7 +273,7 @@ impl ClassicGroup {
         let instance = |(id, member): (&String, &Member)| Some((member.instance_id.clone()?, id.clone()));
         group.instances = members.iter().filter_map(instance).collect();
         group.leader = members.keys().next().cloned();
-        group.members = members;
+        members.into_iter().for_each(|(id, member)| group.members.insert(id, member));
         group.generation = generation;
         group.protocol_type = Some(CONSUMER.to_owned());
         group.protocol = group.select_protocol();
@@ -308,21 +309,19 @@ impl ClassicGroup {
 
     /// Fails all pending JoinGroup and SyncGroup requests with `error`.
     pub(crate) fn fail_waiting(&mut self, cx: &mut GroupContext<'_, '_>, error: ErrorCode) {
-        for (id, member) in &mut self.members {
+        self.members.update_all(|id, member| {
             if let Some(ticket) = member.joining.take() {
                 reject_join(cx, ticket, id, error);
             }
             if let Some(ticket) = member.syncing.take() {
                 reject_sync(cx, ticket, error);
             }
-        }
+        });
     }
 
     /// Starts the members' session timers after log replay.
     pub(crate) fn on_loaded(&mut self, now_ms: u64) {
-        for member in self.members.values_mut() {
-            member.session_deadline = now_ms + millis(member.session_timeout_ms);
-        }
+        self.members.update_all(|_, member| member.session_deadline = now_ms + millis(member.session_timeout_ms));
     }
 
     /// Returns the group's rebalance state.
@@ -344,12 +343,10 @@ impl ClassicGroup {
             && self.pending_joins.is_empty()
     }
 
-    /// Returns when [`ClassicGroup::tick`] should next be called.
+    /// Returns when [`ClassicGroup::tick`] should next be called. That may be earlier than necessary.
     pub(crate) fn deadline(&self) -> Option<u64> {
-        let members = self.members.values().filter_map(Member::deadline);
-        let pending = self.pending_joins.values().copied();
         let phases = self.join_deadline.map(JoinDeadline::at).into_iter().chain(self.sync_deadline);
-        members.chain(pending).chain(phases).min()
+        phases.chain(self.members.next_deadline()).chain(self.pending_joins.next_deadline()).min()
     }
 
     fn is_leader(&self, member_id: &str) -> bool {
@@ -394,9 +391,8 @@ impl ClassicGroup {
         if self.state == ClassicGroupState::Empty {
             return !protocol_type.is_empty() && !protocols.is_empty();
         }
-        let common = common_protocols(self.members.values().map(|member| &member.protocols[..]));
         self.protocol_type.as_deref() == Some(protocol_type)
-            && protocols.iter().any(|protocol| allows_protocol(&common, &protocol.name))
+            && protocols.iter().any(|protocol| self.members.all_support(&protocol.name))
     }
 
     fn rebalance_timeout_ms(&self) -> u64 {
@@ -404,7 +400,7 @@ impl ClassicGroup {
     }
 
     fn has_all_joined(&self) -> bool {
-        self.pending_joins.is_empty() && self.members.values().all(|member| member.joining.is_some())
+        self.pending_joins.is_empty() && self.members.totals().joining == self.members.len()
     }
 
     /// Returns the member list, with metadata, for the leader's JoinGroup response.
@@ -462,12 +458,12 @@ impl ClassicGroup {
             ClassicGroupState::PreparingRebalance => reject_sync(cx, ticket, ErrorCode::RebalanceInProgress),
             ClassicGroupState::Stable => {
                 self.pending_syncs.remove(member_id);
-                self.extend_session(cx.context.now_ms, member_id);
+                self.members.extend_session(cx.context.now_ms, member_id);
                 cx.step.reply(ticket, GroupReply::Sync(self.sync_response(member_id)));
             }
             ClassicGroupState::CompletingRebalance => {
                 self.pending_syncs.remove(member_id);
-                if let Some(earlier) = self.member_mut(member_id).syncing.replace(ticket) {
+                if let Some(earlier) = self.members.update(member_id, |member| member.syncing.replace(ticket)) {
                     reject_sync(cx, earlier, ErrorCode::RebalanceInProgress);
                 }
                 if self.is_leader(member_id) {
@@ -482,13 +478,13 @@ impl ClassicGroup {
         let by_member: BTreeMap<&str, &[u8]> =
             request.assignments.iter().map(|assigned| (&*assigned.member_id, &*assigned.assignment)).collect();
         let mut waiting = Vec::new();
-        for (id, member) in &mut self.members {
-            member.assignment = by_member.get(id.as_str()).map_or(Bytes::new(), |bytes| Bytes::copy_from_slice(bytes));
+        self.members.update_all(|id, member| {
+            member.assignment = by_member.get(id).map_or(Bytes::new(), |bytes| Bytes::copy_from_slice(bytes));
             if let Some(ticket) = member.syncing.take() {
                 member.session_deadline = cx.context.now_ms + millis(member.session_timeout_ms);
-                waiting.push((ticket, id.clone()));
+                waiting.push((ticket, id.to_owned()));
             }
-        }
+        });
         if self.is_too_large(cx) {
             waiting.into_iter().for_each(|(ticket, _)| reject_sync(cx, ticket, ErrorCode::UnknownServerError));
             self.fail_syncs(cx, ErrorCode::UnknownServerError);
@@ -511,13 +507,13 @@ impl ClassicGroup {
     }
 
     fn fail_syncs(&mut self, cx: &mut GroupContext<'_, '_>, error: ErrorCode) {
-        for member in self.members.values_mut() {
+        self.members.update_all(|_, member| {
             member.assignment = Bytes::new();
             if let Some(ticket) = member.syncing.take() {
                 member.session_deadline = cx.context.now_ms + millis(member.session_timeout_ms);
                 reject_sync(cx, ticket, error);
             }
-        }
+        });
     }
 
     /// Handles Heartbeat: extends the member's session and returns the error code of the response.
@@ -529,17 +525,11 @@ impl ClassicGroup {
         if request.generation_id != self.generation {
             return ErrorCode::IllegalGeneration;
         }
-        self.extend_session(now_ms, member_id);
+        self.members.extend_session(now_ms, member_id);
         match self.state {
             ClassicGroupState::Empty => ErrorCode::UnknownMemberId,
             ClassicGroupState::PreparingRebalance => ErrorCode::RebalanceInProgress,
             ClassicGroupState::CompletingRebalance | ClassicGroupState::Stable => ErrorCode::None,
-        }
-    }
-
-    fn extend_session(&mut self, now_ms: u64, member_id: &str) {
-        if let Some(member) = self.members.get_mut(member_id).filter(|member| !member.is_new) {
-            member.session_deadline = now_ms + millis(member.session_timeout_ms);
         }
     }
 
@@ -575,7 +565,7 @@ impl ClassicGroup {
             self.remove_and_fail_requests(cx, &member_id);
             return ErrorCode::None;
         }
-        if self.pending_joins.remove(&*identity.member_id).is_some() {
+        if self.pending_joins.remove(&identity.member_id) {
             return ErrorCode::None;
         }
         match self.check_member(&identity.member_id, instance_id) {
@@ -627,7 +617,7 @@ impl ClassicGroup {
     pub(crate) fn tick(&mut self, cx: &mut GroupContext<'_, '_>) {
         let now_ms = cx.context.now_ms;
         let pending = self.pending_joins.len();
-        self.pending_joins.retain(|_, expires_at| *expires_at > now_ms);
+        self.pending_joins.expire(now_ms);
         let is_expired = |member: &Member| member.deadline().is_some_and(|deadline| deadline <= now_ms);
         let expired: Vec<_> =
             self.members.iter().filter(|(_, member)| is_expired(member)).map(|(id, _)| id.clone()).collect();
@@ -648,6 +638,7 @@ impl ClassicGroup {
         if self.sync_deadline.is_some_and(|deadline| deadline <= now_ms) {
             self.on_sync_deadline(cx);
         }
+        self.members.refresh_deadline();
     }
 
     /// Starts or advances a rebalance after clients have timed out.
@@ -716,7 +707,7 @@ impl ClassicGroup {
     /// Treats an offset commit as a heartbeat of the member.
     pub(crate) fn on_commit(&mut self, now_ms: u64, member_id: &str) {
         if matches!(self.state, ClassicGroupState::Stable | ClassicGroupState::PreparingRebalance) {
-            self.extend_session(now_ms, member_id);
+            self.members.extend_session(now_ms, member_id);
         }
     }
 

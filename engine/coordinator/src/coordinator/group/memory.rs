@@ -19,6 +19,8 @@ use crate::coordinator::{Context, Step, Ticket};
 const GROWTH_BYTES: usize = 256 << 10;
 /// The most memory that one byte of a subscription can take in a consumer group or share group.
 const SUBSCRIPTION_GROWTH_FACTOR: usize = 40;
+/// The most memory that each protocol of a JoinGroup request can add to a classic group besides its data, in bytes.
+const PROTOCOL_GROWTH_BYTES: usize = 256;
 /// The most memory that assigning a partition can add to a group, in bytes. A member's first partition of a topic takes
 /// the most.
 pub(super) const PARTITION_GROWTH_BYTES: usize = 1_500;
@@ -82,7 +84,9 @@ impl GroupCoordinator {
         let subscription_bytes = match request {
             GroupRequest::Join { request, .. } if is_consumer_group => super::join_record_bytes(request),
             GroupRequest::Join { request, .. } => {
-                return GROWTH_BYTES + 2 * super::join_record_bytes(request) + self.group_bytes(id);
+                let protocols = request.protocols.iter().map(|protocol| PROTOCOL_GROWTH_BYTES + protocol.name.len());
+                let protocol_bytes: usize = protocols.sum();
+                return GROWTH_BYTES + 2 * super::join_record_bytes(request) + protocol_bytes + self.group_bytes(id);
             }
             GroupRequest::Sync(request) => {
                 let assignments = request.assignments.iter().map(|assigned| assigned.assignment.len());

@@ -41,6 +41,8 @@ pub(in crate::coordinator::group) struct Harness {
     replies: BTreeMap<Ticket, Reply>,
     /// The most bytes of records that one step has produced.
     largest_step_bytes: usize,
+    /// True if each step compares the running totals of the classic groups with a recount.
+    checks_totals: bool,
 }
 
 impl Harness {
@@ -64,6 +66,7 @@ impl Harness {
             reserved_memory: 0,
             replies: BTreeMap::new(),
             largest_step_bytes: 0,
+            checks_totals: true,
         };
         harness.step(|coordinator, context| {
             coordinator.on_loaded(context);
@@ -90,6 +93,11 @@ impl Harness {
             random: &mut random,
         };
         let step = act(&mut self.coordinator, &mut context);
+        for group in self.coordinator.groups.values().take_while(|_| self.checks_totals) {
+            if let Group::Classic(group) = group {
+                group.assert_totals();
+            }
+        }
         self.largest_step_bytes = self.largest_step_bytes.max(step.records.iter().map(Record::size_bytes).sum());
         self.log.extend(step.records.into_iter().map(|record| (step.producer, record)));
         for (ticket, reply) in step.replies {

@@ -9,8 +9,7 @@ use wire::protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
 
 use super::{
     ClassicGroup, ClassicGroupState, JoinDeadline, MEMBER_ID_REQUIRED_VERSION, Member, NEW_MEMBER_JOIN_TIMEOUT_MS,
-    SKIP_ASSIGNMENT_VERSION, allows_protocol, common_protocols, millis, protocols_of, rebalance_timeout, reject_join,
-    reject_sync,
+    SKIP_ASSIGNMENT_VERSION, millis, protocols_of, rebalance_timeout, reject_join, reject_sync,
 };
 use crate::coordinator::Ticket;
 use crate::coordinator::group::{Client, GroupContext, GroupReply};
@@ -53,7 +52,7 @@ impl ClassicGroup {
             }
         } else if version >= MEMBER_ID_REQUIRED_VERSION {
             let expires_at = cx.context.now_ms + millis(request.session_timeout_ms);
-            self.pending_joins.insert(new_id.clone(), expires_at);
+            self.pending_joins.insert(&new_id, expires_at);
             reject_join(cx, ticket, &new_id, ErrorCode::MemberIdRequired);
         } else {
             self.add(cx, ticket, request, new_id, client);
@@ -69,7 +68,7 @@ impl ClassicGroup {
         match self.state {
             ClassicGroupState::Empty => true,
             ClassicGroupState::PreparingRebalance => {
-                let waiting = self.members.values().filter(|member| member.joining.is_some()).count();
+                let waiting = self.members.totals().joining;
                 self.members.get(member_id).is_some_and(|member| member.joining.is_some()) || waiting < max_size
             }
             ClassicGroupState::CompletingRebalance | ClassicGroupState::Stable => {
@@ -159,13 +158,14 @@ impl ClassicGroup {
         ticket: Ticket,
         request: &JoinGroupRequest<'_>,
     ) {
-        let member = self.members.get_mut(member_id).expect("the caller checked that the member exists");
+        let mut member = self.members.remove(member_id).expect("the caller checked that the member exists");
         member.protocols = protocols_of(request);
         member.rebalance_timeout_ms = rebalance_timeout(request);
         member.session_timeout_ms = request.session_timeout_ms;
         if let Some(earlier) = member.joining.replace(ticket) {
             reject_join(cx, earlier, member_id, ErrorCode::RebalanceInProgress);
         }
+        self.members.insert(member_id.to_owned(), member);
     }
 
     /// Moves a restarted static member from `old_id` to `new_id`, fencing the old id.
@@ -206,7 +206,7 @@ impl ClassicGroup {
             return self.rebalance_or_complete(cx);
         }
         // The other members are unaffected, so no rebalance is needed.
-        self.member_mut(&new_id).joining = None;
+        self.members.update(&new_id, |member| member.joining = None);
         self.persist(cx);
         let is_leader = self.is_leader(&new_id);
         let response = if version >= SKIP_ASSIGNMENT_VERSION {
@@ -217,10 +217,6 @@ impl ClassicGroup {
             JoinGroupResponse { leader: old_leader.into(), ..self.join_response(&new_id, Vec::new()) }
         };
         cx.step.reply(ticket, GroupReply::Join(response));
-    }
-
-    pub(super) fn member_mut(&mut self, member_id: &str) -> &mut Member {
-        self.members.get_mut(member_id).expect("the member exists")
     }
 
     pub(super) fn rebalance_or_complete(&mut self, cx: &mut GroupContext<'_, '_>) {
@@ -312,17 +308,17 @@ impl ClassicGroup {
     fn respond_to_joins(&mut self, cx: &mut GroupContext<'_, '_>) {
         self.pending_syncs = self.members.keys().cloned().collect();
         let mut responses = Vec::with_capacity(self.members.len());
-        for (id, member) in &self.members {
+        for (id, member) in self.members.iter() {
             if let Some(ticket) = member.joining {
                 let members = if self.is_leader(id) { self.members_for_leader() } else { Vec::new() };
                 responses.push((ticket, self.join_response(id, members)));
             }
         }
-        for member in self.members.values_mut() {
+        self.members.update_all(|_, member| {
             member.joining = None;
             member.is_new = false;
             member.session_deadline = cx.context.now_ms + millis(member.session_timeout_ms);
-        }
+        });
         responses.into_iter().for_each(|(ticket, response)| cx.step.reply(ticket, GroupReply::Join(response)));
     }
 
@@ -342,10 +338,9 @@ impl ClassicGroup {
     /// Selects the protocol with the most votes. Each member votes for its most preferred protocol among those that all
     /// support.
     pub(super) fn select_protocol(&self) -> Option<String> {
-        let common = common_protocols(self.members.values().map(|member| &member.protocols[..]));
         let mut votes: BTreeMap<&str, usize> = BTreeMap::new();
         for member in self.members.values() {
-            if let Some((name, _)) = member.protocols.iter().find(|(name, _)| allows_protocol(&common, name)) {
+            if let Some((name, _)) = member.protocols.iter().find(|(name, _)| self.members.all_support(name)) {
                 *votes.entry(name).or_default() += 1;
             }
         }

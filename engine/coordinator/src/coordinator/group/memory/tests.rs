@@ -65,7 +65,7 @@ fn joins_are_rejected_when_memory_is_exhausted() {
     let small = joined(&mut harness, "h", 100).expect("a small join fits in the memory budget");
     leave(&mut harness, "g", &member);
     leave(&mut harness, "h", &small);
-    assert!(harness.memory_bytes() < 10_000, "{}", harness.memory_bytes());
+    assert!(harness.memory_bytes() < 11_000, "{}", harness.memory_bytes());
 }
 
 #[test]

@@ -1,5 +1,8 @@
 //! Tests of the classic group protocol.
 
+use std::time::Duration;
+
+use engine_runtime::io::sim::{Faults, World};
 use wire::protocol::data::GroupMetadataKey;
 use wire::protocol::data::group_metadata_value::{GroupMetadataValue, MemberMetadata};
 use wire::protocol::messages::txn_offset_commit::{
@@ -591,4 +594,52 @@ fn offset_fetch_response_size_is_limited() {
     assert_eq!(harness.commit("g", -1, "", 7), ErrorCode::None);
     assert_eq!(harness.fetch_repeated("g", 100_000), ErrorCode::None);
     assert_eq!(harness.fetch_repeated("g", 2_000_000), ErrorCode::InvalidRequest);
+}
+
+#[test]
+fn a_joining_member_needs_a_protocol_that_all_current_members_support() {
+    let mut harness = Harness::new();
+    let join = |harness: &mut Harness, member: &str, names: &[&'static str]| {
+        let protocol =
+            |name: &&'static str| JoinGroupRequestProtocol { name: (*name).into(), metadata: SUBSCRIPTION.into() };
+        let request =
+            JoinGroupRequest { protocols: names.iter().map(protocol).collect(), ..join_request(member, None) };
+        let ticket = harness.join_with(request, 9);
+        harness.reply(ticket).is_none()
+    };
+    let [a, b, c] = [(); 3].map(|()| harness.id());
+    assert!(join(&mut harness, &a, &["x", "x", "y", "z"]) && join(&mut harness, &b, &["y", "z"]));
+    assert!(!join(&mut harness, &c, &["x"]), "a protocol that one member lists twice counts once");
+    assert!(join(&mut harness, &b, &["x", "y"]));
+    assert!(!join(&mut harness, &c, &["z"]));
+    assert_eq!(harness.leave(&b, None), ErrorCode::None);
+    assert!(join(&mut harness, &c, &["z"]));
+}
+
+/// Returns the CPU time in which `members` members form a group, and then rebalance once.
+fn cpu_time_of_two_rebalances(members: usize) -> Duration {
+    let world = World::new(1, Faults::none());
+    let node = world.add_node();
+    world.time_polls(node);
+    world.block_on(node, move |_| async move {
+        let mut harness = Harness { checks_totals: false, ..Harness::new() };
+        let ids = Vec::from_iter((0..members).map(|_| harness.id()));
+        for generation in 1..=2 {
+            let joins = Vec::from_iter(ids.iter().map(|id| harness.join(id, None)));
+            harness.advance(6_000);
+            assert!(joins.into_iter().all(|ticket| harness.joined(ticket).generation_id == generation));
+            // The leader is the first member, and syncs last.
+            let syncs = Vec::from_iter(ids.iter().rev().map(|id| harness.sync(generation, id, &[])));
+            assert!(syncs.into_iter().all(|ticket| harness.synced(ticket).0 == ErrorCode::None));
+            assert!(ids.iter().all(|id| harness.heartbeat(generation, id) == ErrorCode::None));
+        }
+    });
+    world.max_poll_time()
+}
+
+#[test]
+fn the_cost_of_a_rebalance_is_not_quadratic() {
+    let times = [500, 1_000, 2_000].map(cpu_time_of_two_rebalances);
+    println!("CPU time for 500, 1,000 and 2,000 members: {times:?}");
+    assert!(times[2] < 9 * times[0], "linear growth gives a factor of 4, and quadratic growth 16: {times:?}");
 }

@@ -16,8 +16,9 @@ use corelog_broker::security::listener::{ListenerConfig, Protocol};
 use corelog_broker::security::node::{Security, SecurityConfig};
 use engine::invariants::{CHECK_INTERVAL, InvariantMonitor};
 use engine::mirror::{NodeMirrors, SourceConfig, SourceConfigs};
-use engine::node::{BypassPolicy, ClusterConfig, Core, JournalLocation, MaxDisk, NodeConfig, node_mailboxes};
-use engine_control::quorum::cluster_id::ChosenClusterId;
+use engine::node::{
+    BypassPolicy, ChosenClusterId, ClusterConfig, Core, JournalLocation, MaxDisk, NodeConfig, node_mailboxes,
+};
 use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
 use engine_metadata::metadata::configs::broker_configs::Settings;

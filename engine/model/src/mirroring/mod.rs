@@ -3,7 +3,7 @@
 //! The *source* has elections, retention, compaction and one transaction. The mirror has two replicas. Each replica
 //! acts on its own *image* of the metadata, which may lag. A log is *settled* if every ISR member has confirmed, in the
 //! current leader epoch, that its log has the same batches and ends at the same offset. HW is the high watermark. The
-//! [`pipeline`] module models the rounds that copy group offsets.
+//! [`pipeline`] module models the rounds that copy group offsets, and [`disasters`] a damaged source and a short disk.
 //!
 //! # Rules
 //!
@@ -57,6 +57,7 @@
 //! is not told of records that the source itself lost below the cut.
 
 mod configs;
+pub mod disasters;
 pub mod pipeline;
 mod properties;
 mod source;

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use checker::history::Summary;
+use checker::Summary;
 use engine::mirror::api::{Action, MirrorStatus};
 use engine_runtime::io::Instant;
 use engine_runtime::io::sim::CrashKind;

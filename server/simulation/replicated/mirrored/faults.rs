@@ -3,8 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine::mirror::api::{Action, MirrorSettings, TopicOutcome};
-use engine::node::MaxDisk;
-use engine_control::quorum::cluster_id::ChosenClusterId;
+use engine::node::{ChosenClusterId, MaxDisk};
 use engine_metadata::metadata::acls::{AclBinding, Permission};
 use engine_runtime::io::sim::CrashKind;
 use wire::protocol::ErrorCode;

@@ -4,7 +4,7 @@ use engine::mirror::api::{Action, Created, DigestRequest, Digests, MirrorSetting
 use engine_metadata::metadata::configs::broker_configs::MAX_VERSION;
 use engine_metadata::metadata::features::CORELOG_VERSION;
 use engine_runtime::io::sim::CrashKind;
-use wire::protocol::messages::alter_client_quotas::{AlterClientQuotasRequest, EntityData, EntryData, OpData};
+use wire::protocol::messages::alter_client_quotas::{AlterClientQuotasRequest, RequestEntityData, RequestEntryData, OpData};
 use wire::protocol::messages::create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic};
 use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
 use wire::protocol::messages::produce::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData};
@@ -362,9 +362,9 @@ fn verification_obeys_the_rate_and_a_quota_of_the_source() {
     assert!(matches!(read_digests(&pair), (40, 8..=12)));
     pair.mirror.act(Action::Alter { before: limited, after: settings(".*"), retries: false, excluded_topics: None });
     pair.source.retry("a quota", async |router| {
-        let entity = vec![EntityData { entity_type: "client-id".into(), entity_name: None }];
+        let entity = vec![RequestEntityData { entity_type: "client-id".into(), entity_name: None }];
         let ops = vec![OpData { key: "consumer_byte_rate".into(), value: 130_000.0, remove: false }];
-        let request = AlterClientQuotasRequest { entries: vec![EntryData { entity, ops }], validate_only: false };
+        let request = AlterClientQuotasRequest { entries: vec![RequestEntryData { entity, ops }], validate_only: false };
         router.request_any(request, 1).await
     });
     assert!(matches!(read_digests(&pair), (40, 1..)));

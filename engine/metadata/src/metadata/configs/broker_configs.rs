@@ -251,7 +251,7 @@ pub(crate) fn check_addresses(values: &BrokerValues<'_>) -> Result<(), String> {
 fn parse_ip_limit(entry: &str) -> Option<(IpAddr, u32)> {
     let (address, limit) = entry.rsplit_once(':')?;
     let address = if address.trim() == "localhost" { "127.0.0.1" } else { address.trim().trim_matches(['[', ']']) };
-    Some((address.parse().ok()?, limit.trim().parse().ok()?))
+    Some((address.parse::<IpAddr>().ok()?.to_canonical(), limit.trim().parse().ok()?))
 }
 
 /// Validates dynamic configs like `check`, but skips unknown names.
@@ -435,10 +435,11 @@ impl<'a> BrokerValues<'a> {
         own.unwrap_or(i64::MAX).min(self.number(name))
     }
 
-    /// Returns the maximum number of connections allowed from `address`.
+    /// Returns the maximum number of connections allowed from `address`. An IPv4-mapped IPv6 address equals its IPv4
+    /// address. Of several overrides for one address, the last counts, as in Kafka.
     pub fn max_connections_from(&self, address: IpAddr) -> i64 {
-        let own =
-            self.list("max.connections.per.ip.overrides").filter_map(parse_ip_limit).find(|(of, _)| *of == address);
+        let overrides = self.list("max.connections.per.ip.overrides").filter_map(parse_ip_limit);
+        let own = overrides.filter(|(of, _)| *of == address.to_canonical()).last();
         own.map_or_else(|| self.number("max.connections.per.ip"), |(_, limit)| limit.into())
     }
 
@@ -499,6 +500,16 @@ mod tests {
     }
 
     #[test]
+    fn the_last_override_of_an_address_counts_in_any_notation() {
+        let overrides = "10.0.0.1:1,[::ffff:10.0.0.2]:2,10.0.0.1:3,[::1]:4";
+        let statics = BTreeMap::from([("max.connections.per.ip.overrides".to_owned(), overrides.to_owned())]);
+        let settings = Settings::new(0, statics).expect("valid settings");
+        let image = MetadataImage::default();
+        let limit = |address: &str| image.broker_values(&settings).max_connections_from(address.parse().unwrap());
+        assert_eq!(["10.0.0.1", "10.0.0.2", "::ffff:10.0.0.1", "::1"].map(limit), [3, 2, 3, 4]);
+    }
+
+    #[test]
     fn broker_values_must_be_valid_topic_defaults() {
         let rejected = |name: &str, value: &str| {
             Settings::new(0, BTreeMap::from([(name.to_owned(), value.to_owned())]))
@@ -510,6 +521,8 @@ mod tests {
             assert!(rejected(&format!("log.retention.{unit}"), "0").contains("must be unlimited (-1) or"));
         }
         rejected("no.such.config", "1");
+        rejected("listener.security.protocol.map", "PLAINTEXT:SSL");
+        rejected("listener.security.protocol.map", "PLAINTEXT:PLAINTEXT,X:Y");
         rejected("listener.name.a.plain.sasl.server.callback.handler.class", "com.example.Mine");
     }
 

@@ -150,6 +150,11 @@ fn check(update: &FeatureUpdate, current: i16, node_id: i32) -> Result<(), ApiEr
         if name == KRAFT_VERSION {
             return invalid("Can't downgrade the version of this feature.");
         }
+        if name == ELIGIBLE_LEADER_REPLICAS_VERSION {
+            return invalid(
+                "Can't downgrade the version of this feature: eligible leader replicas are always enabled.",
+            );
+        }
         if name == METADATA_VERSION && METADATA_CHANGES.iter().any(|changed| (level + 1..=current).contains(changed)) {
             return Err(metadata_downgrade_error(*level, *upgrade_type));
         }
@@ -210,7 +215,7 @@ mod tests {
         assert_eq!(check(KRAFT_VERSION, 1, UPGRADE, 1), Ok(()));
         assert_eq!(check(KRAFT_VERSION, 1, UPGRADE, 0), Ok(()), "a cluster at level 0 can upgrade");
         assert_eq!(check(ELIGIBLE_LEADER_REPLICAS_VERSION, 1, UPGRADE, 1), Ok(()));
-        assert_eq!(check(ELIGIBLE_LEADER_REPLICAS_VERSION, 0, SAFE_DOWNGRADE, 1), Ok(()));
+        assert_eq!(check(ELIGIBLE_LEADER_REPLICAS_VERSION, 0, SAFE_DOWNGRADE, 0), Ok(()), "a stored 0 may stay");
         assert_eq!(check(STREAMS_VERSION, 0, SAFE_DOWNGRADE, 0), Ok(()));
         for (name, level, upgrade_type) in [
             ("no.such.version", 1, UPGRADE),
@@ -228,6 +233,8 @@ mod tests {
             (KRAFT_VERSION, 0, UNSAFE_DOWNGRADE),
             (ELIGIBLE_LEADER_REPLICAS_VERSION, 2, UPGRADE),
             (ELIGIBLE_LEADER_REPLICAS_VERSION, 0, UPGRADE),
+            (ELIGIBLE_LEADER_REPLICAS_VERSION, 0, SAFE_DOWNGRADE),
+            (ELIGIBLE_LEADER_REPLICAS_VERSION, 0, UNSAFE_DOWNGRADE),
             (STREAMS_VERSION, 2, UPGRADE),
         ] {
             let current = find(name).map_or(0, |feature| feature.implicit);

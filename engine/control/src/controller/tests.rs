@@ -778,7 +778,8 @@ fn min_insync_replicas_is_cluster_wide_with_elr() {
         let updates = vec![features::FeatureUpdate { name, level, upgrade_type }];
         ControllerRequest::UpdateFeatures { updates, validate_only: false }
     };
-    assert_eq!(cluster.handle(level(0, 2)), ControllerReply::UpdateFeatures(Ok(())));
+    assert!(matches!(cluster.handle(level(0, 2)), ControllerReply::UpdateFeatures(Err(_))));
+    cluster.store_elr_level_0();
     cluster.alter(broker("1"), &[(name, SET, Some("1"))]).expect("a per-broker value is allowed without ELR");
     cluster.alter(broker(""), &[(name, DELETE, None)]).expect("the cluster default can be removed without ELR");
     assert_eq!(cluster.handle(level(1, 1)), ControllerReply::UpdateFeatures(Ok(())));

@@ -14,7 +14,8 @@ use super::image::MetadataImage;
 pub const CORELOG_VERSION: &str = "corelog.version";
 
 /// The feature that enables eligible leader replicas (KIP-966) at level 1. `min.insync.replicas` can then be set per
-/// cluster and per topic, but not per broker.
+/// cluster and per topic, but not per broker. Corelog always keeps an ELR, so the level cannot be lowered. A level 0
+/// that release 0.1.0 has stored only lifts the restrictions on `min.insync.replicas`.
 pub const ELIGIBLE_LEADER_REPLICAS_VERSION: &str = "eligible.leader.replicas.version";
 
 /// The feature that versions the quorum format. Level 1 allows the voters to change.

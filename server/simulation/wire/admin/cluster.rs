@@ -205,9 +205,10 @@ fn release_upgrade_and_downgrade_set_feature_levels() {
         assert_eq!(rejected.error_message.as_deref(), Some(reason));
         let lossy = client.request(&release(&[("metadata.version", 31)], 2), 2).await;
         assert_eq!(lossy.error_code, E::InvalidUpdateVersion.code());
-        let down = [("eligible.leader.replicas.version", 0), ("share.version", 0), ("streams.version", 0)];
+        let without_elr = client.request(&release(&[("eligible.leader.replicas.version", 0)], 2), 2).await;
+        assert_eq!(without_elr.error_code, E::InvalidUpdateVersion.code());
+        let down = [("share.version", 0), ("streams.version", 0)];
         assert_eq!(client.request(&release(&down, 2), 2).await.error_code, 0);
-        assert_eq!(levels(&mut client).await, (None, Some(1), Some(33)));
         assert_eq!(client.request(&release(&of_4_4, 1), 2).await.error_code, 0);
         assert_eq!(levels(&mut client).await, (Some(1), Some(1), Some(33)));
     });

@@ -20,6 +20,13 @@ impl Cluster {
         cluster
     }
 
+    /// Applies the record that release 0.1.0 wrote for a downgrade of `eligible.leader.replicas.version`.
+    pub(super) fn store_elr_level_0(&mut self) {
+        let record = MetadataRecord::Feature { name: ELIGIBLE_LEADER_REPLICAS_VERSION.to_owned(), level: 0 };
+        let offset = self.controller.image().offset + 1;
+        self.controller.apply(&[record], offset).unwrap();
+    }
+
     fn start_node(&mut self, id: i32, settings: &[(&str, i16)]) {
         let mut info = local_node_info(engine_runtime::version::Version::LATEST, None);
         info.static_min_isr.extend(settings.iter().map(|(name, value)| ((*name).to_owned(), *value)));
@@ -96,8 +103,7 @@ fn each_level_overrides_the_levels_below_it() {
     assert_eq!(cluster.min_isr("t"), (3, Source::StaticBroker), "the highest static value wins");
     cluster.alter(broker(""), &[(MIN, SET, Some("1"))]).unwrap();
     assert_eq!(cluster.min_isr("t"), (1, Source::DynamicDefaultBroker));
-    let updates = vec![FeatureUpdate { name: ELIGIBLE_LEADER_REPLICAS_VERSION.to_owned(), level: 0, upgrade_type: 2 }];
-    cluster.handle(ControllerRequest::UpdateFeatures { updates, validate_only: false });
+    cluster.store_elr_level_0();
     cluster.alter(broker("1"), &[(MIN, SET, Some("3"))]).unwrap();
     assert_eq!(cluster.min_isr("t"), (3, Source::DynamicBroker));
     cluster.alter(named("t"), &[(MIN, SET, Some("2"))]).unwrap();

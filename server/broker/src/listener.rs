@@ -6,6 +6,7 @@
 //!
 //! Invariant: with N listeners accepting concurrently, the limit is exceeded by at most N - 1 connections.
 
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -16,6 +17,7 @@ use std::time::Duration;
 
 use engine::node::{Accepted, Origin};
 use engine_metadata::metadata::brokers::EndpointType;
+use engine_metadata::metadata::configs::broker_configs::BrokerValues;
 use engine_metadata::metadata::quotas;
 use engine_runtime::io::{Class, Instant, Listener, Stream};
 use engine_runtime::stats::limits::{Limit, Usage};
@@ -58,11 +60,14 @@ fn cannot_listen(address: SocketAddr, flag: &str, error: &io::Error) -> String {
     }
 }
 
+/// The connection rates of the whole node, which all its listeners share.
+pub type NodeRates = Rc<RefCell<ConnectionRates>>;
+
 /// Accepts connections on the node's listener number `index` until the node stops.
-pub async fn accept(broker: Rc<Broker>, listener: Listener, index: usize) {
+pub async fn accept(broker: Rc<Broker>, listener: Listener, index: usize, node_rates: NodeRates) {
     let name = broker.config.security.listeners[index].config.name();
     let mut next = 0;
-    let mut limiter = ConnectionLimiter::new(&broker);
+    let mut limiter = ConnectionLimiter::new(&broker.image().broker_values(broker.settings()), node_rates);
     let mut warnings = WarningThrottle::default();
     while !broker.is_stopping() {
         wait_for_capacity(&broker, index).await;
@@ -77,7 +82,7 @@ pub async fn accept(broker: Rc<Broker>, listener: Listener, index: usize) {
                     assign_to_core(&broker, next, stream, Accepted { peer, listener: index });
                     next = (next + 1) % broker.config.node.serving_cores();
                 }
-                let pause = limiter.pause(&broker, name);
+                let pause = limiter.pause(broker.io().now(), &broker.image().broker_values(broker.settings()), name);
                 if !pause.is_zero() {
                     broker.io().sleep(pause).await;
                 }
@@ -94,18 +99,18 @@ pub async fn accept(broker: Rc<Broker>, listener: Listener, index: usize) {
     }
 }
 
-/// Enforces the per-IP connection limit, the per-IP rate quota (`connection_creation_rate`) and the overall rate limit
-/// (`max.connection.creation.rate`).
+/// Enforces the per-IP connection limit, the per-IP rate quota (`connection_creation_rate`) and the rate limits of the
+/// node and of one listener (`max.connection.creation.rate`).
 struct ConnectionLimiter {
-    rates: ConnectionRates,
+    node_rates: NodeRates,
+    listener_rates: ConnectionRates,
     windows: SampleWindows,
 }
 
 impl ConnectionLimiter {
-    fn new(broker: &Broker) -> ConnectionLimiter {
-        let image = broker.image();
-        let windows = SampleWindows::new(&image.broker_values(broker.settings()), "quota");
-        ConnectionLimiter { rates: ConnectionRates::default(), windows }
+    fn new(values: &BrokerValues<'_>, node_rates: NodeRates) -> ConnectionLimiter {
+        let windows = SampleWindows::new(values, "quota");
+        ConnectionLimiter { node_rates, listener_rates: ConnectionRates::default(), windows }
     }
 
     /// Applies the per-IP limits to a new connection. Returns the stream if it is allowed, or `None` in either of these
@@ -119,7 +124,8 @@ impl ConnectionLimiter {
             return None;
         }
         let limit = quotas::connection_rate(&broker.image().quotas, ip);
-        let Err(throttle) = self.rates.admit(broker.io().now(), self.windows, ip, limit) else { return Some(stream) };
+        let admitted = self.node_rates.borrow_mut().admit(broker.io().now(), self.windows, ip, limit);
+        let Err(throttle) = admitted else { return Some(stream) };
         broker.io().stats().connections.rejected.rate.add(1);
         // Throttled connections hold file descriptors, so they count against the connection limit.
         let shared = &broker.config.shared;
@@ -143,14 +149,17 @@ impl ConnectionLimiter {
     }
 
     /// Returns how long to wait before the next accept, to honour `max.connection.creation.rate`.
-    fn pause(&mut self, broker: &Broker, listener: &str) -> Duration {
-        let image = broker.image();
-        let limit = image.broker_values(broker.settings()).listener_limit(listener, "max.connection.creation.rate");
-        if limit >= i64::from(i32::MAX) {
-            return Duration::ZERO;
-        }
+    fn pause(&mut self, now: Instant, values: &BrokerValues<'_>, listener: &str) -> Duration {
+        const LIMIT: &str = "max.connection.creation.rate";
+        let windows = self.windows;
+        let pause = |rates: &mut ConnectionRates, limit: i64| match limit < i64::from(i32::MAX) {
+            true => rates.pause(now, windows, limit as f64),
+            false => Duration::ZERO,
+        };
+        let for_node = pause(&mut self.node_rates.borrow_mut(), values.number(LIMIT));
+        let for_listener = pause(&mut self.listener_rates, values.listener_limit(listener, LIMIT));
         // As in Kafka, pause for at most one window, so that raising the limit takes effect quickly.
-        self.rates.pause(broker.io().now(), self.windows, limit as f64).min(self.windows.length)
+        for_node.max(for_listener).min(windows.length)
     }
 }
 
@@ -286,6 +295,24 @@ fn addresses(broker: &Broker) -> MutexGuard<'_, BTreeMap<IpAddr, i64>> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Returns how many connections the listeners `A` and `B` accept in turn until each must pause.
+    fn bursts(name: &str, limit: &str) -> [usize; 2] {
+        let configs = BTreeMap::from([(name.to_owned(), limit.to_owned())]);
+        let values = BrokerValues::default().with(true, &configs);
+        let node_rates = NodeRates::default();
+        ["A", "B"].map(|listener| {
+            let mut limiter = ConnectionLimiter::new(&values, node_rates.clone());
+            (0..100).take_while(|_| limiter.pause(Instant(0), &values, listener).is_zero()).count()
+        })
+    }
+
+    #[test]
+    fn listeners_share_the_rate_limit_of_the_node_but_not_their_own() {
+        assert_eq!(bursts("max.connection.creation.rate", "2"), [20, 0]);
+        assert_eq!(bursts("listener.name.a.max.connection.creation.rate", "2"), [20, 100]);
+        assert_eq!(bursts("listener.name.b.max.connection.creation.rate", "2"), [100, 20]);
+    }
 
     #[test]
     fn warns_at_most_once_a_minute() {

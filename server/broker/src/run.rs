@@ -220,8 +220,9 @@ async fn serve_until_stopped(
         if config.node.is_broker() {
             register(&broker, &addresses).await?;
         }
+        let rates = listener::NodeRates::default();
         for (index, socket) in sockets.into_iter().enumerate() {
-            broker.io().spawn(Class::Foreground, listener::accept(broker.clone(), socket, index));
+            broker.io().spawn(Class::Foreground, listener::accept(broker.clone(), socket, index, rates.clone()));
         }
         shared.set_image(broker.image().share());
         broker.core.link_identity().into_iter().for_each(|identity| _ = shared.link_identity.set(identity));

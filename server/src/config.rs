@@ -738,6 +738,7 @@ impl Serve {
         }
         self.apply_kafka_aliases(&mut configs)?;
         configs.keys().try_for_each(|name| names::check_broker_config(name))?;
+        names::warn_about_ignored(configs.keys());
         Ok(configs)
     }
 

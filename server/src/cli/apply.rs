@@ -11,7 +11,7 @@ use toml::{Table, Value};
 use super::args::{ClientArgs, ConfirmArgs, read_input};
 use super::outcome::{Failure, Outcome, SUCCESS};
 use super::output::{DRY_RUN, count, list};
-use super::topic::{deletion_warning, render_change};
+use super::topic::{deletion_warning, note_ignored_changes, render_change};
 use crate::admin::configs::ConfigChanges;
 use crate::admin::topics::TopicSpec;
 use crate::admin::values;
@@ -54,6 +54,7 @@ pub(super) fn run(ApplyArgs { file, prune_configs, confirm, client }: ApplyArgs)
     let mut changes = admin.plan_topics(&specs, prune_configs).map_err(|error| error.and("Nothing was changed"))?;
     changes.retain(|change| !change.is_empty());
     changes.iter().for_each(|change| client.say(&render_change(change)));
+    note_ignored_changes(&changes);
     let topics = count(changes.len(), "topic");
     let mut question = format!("Apply the changes to {topics}?");
     if changes.iter().any(|change| change.may_delete_records) {

@@ -6,7 +6,7 @@ use serde_json::json;
 use super::args::{ClientArgs, ConfirmArgs, Family};
 use super::outcome::{Outcome, SUCCESS};
 use super::output;
-use super::topic::deletion_warning;
+use super::topic::{deletion_warning, note_ignored_configs};
 use crate::admin::cluster_configs::{ClusterConfigs, ConfigUpdate, NodeConfig};
 use crate::admin::configs::{ConfigChanges, ConfigSource};
 use crate::admin::values;
@@ -106,6 +106,7 @@ fn show(client: &ClientArgs, configs: &ClusterConfigs, unset: &[&str]) -> Outcom
 fn change(client: &ClientArgs, changes: &ConfigChanges, ChangeScope { node, confirm }: ChangeScope) -> Outcome {
     let (admin, dry_run) = (client.connect()?, confirm.dry_run);
     let updates = admin.alter_cluster_configs(node, changes, true)?;
+    note_ignored_configs(updates.iter().filter(|it| !it.is_deleted).map(|it| &it.name));
     let scope = node.map_or("all nodes".to_owned(), |id| format!("node {id}"));
     let destructive = updates.iter().filter(|it| it.may_delete_records).map(|it| {
         let new = it.value.as_deref().unwrap_or("its next source");

@@ -1,7 +1,10 @@
 //! The `corelog topic` subcommands.
 
+use std::collections::BTreeSet;
+
 use clap::{Args, Subcommand};
 use engine_control::controller::operations::api::Goal;
+use engine_metadata::metadata::configs::config_docs;
 use serde_json::json;
 
 use super::args::{ClientArgs, ConfirmArgs, Family};
@@ -209,6 +212,23 @@ pub(super) fn deletion_warning(max_records: Option<u64>) -> String {
     format!("This can delete records: {}.", output::max_records(max_records))
 }
 
+/// Prints a note with those of the newly set configs `names` that Corelog ignores.
+pub(super) fn note_ignored_configs<'a>(names: impl Iterator<Item = &'a String>) {
+    let ignored = BTreeSet::from_iter(names.map(String::as_str).filter(|name| config_docs::is_ignored(name)));
+    if !ignored.is_empty() {
+        note(&format!(
+            "These configs are accepted, but have no effect in Corelog: {}.",
+            Vec::from_iter(ignored).join(", ")
+        ));
+    }
+}
+
+/// Like [`note_ignored_configs`], for the configs that `changes` set.
+pub(super) fn note_ignored_changes(changes: &[TopicChange]) {
+    let configs = changes.iter().flat_map(|change| &change.configs);
+    note_ignored_configs(configs.filter(|config| config.new.is_some()).map(|config| &config.name));
+}
+
 fn create(client: &ClientArgs, args: CreateArgs) -> Outcome {
     let CreateArgs { name, partitions, replicas, configs, if_not_exists, dry_run } = args;
     let configs = configs.into_iter().map(|(key, value)| (key, Some(value))).collect();
@@ -220,6 +240,7 @@ fn create(client: &ClientArgs, args: CreateArgs) -> Outcome {
         }
         created => Some(created?),
     };
+    note_ignored_changes(changes.as_slice());
     client.print(&json!({ "changes": changes.as_slice(), "dry_run": dry_run }), |_| match &changes {
         None => format!("Topic {name} exists already."),
         Some(change) if dry_run => format!("{}\n{DRY_RUN}", render_change(change)),
@@ -248,6 +269,7 @@ fn alter(client: &ClientArgs, args: AlterArgs) -> Outcome {
     }
     let admin = client.connect()?;
     let change = Some(admin.plan_topic(&spec)?).filter(|change| !change.is_empty());
+    note_ignored_changes(change.as_slice());
     if let Some(change) = &change {
         client.say(&render_change(change));
         let confirm = ConfirmArgs { yes: confirm.yes || !change.may_delete_records, ..confirm };

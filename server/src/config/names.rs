@@ -1,7 +1,7 @@
 //! The names of all settings, and suggestions for misspelled ones.
 
 use clap::{Args, Command};
-use engine_metadata::metadata::configs::{broker_configs, reference};
+use engine_metadata::metadata::configs::{broker_configs, config_docs, reference};
 
 use super::Serve;
 
@@ -54,6 +54,14 @@ pub(super) fn check_broker_config(name: &str) -> Result<(), String> {
             None => format!("Unknown broker config name: {name}. The configuration reference lists the valid names."),
         },
     })
+}
+
+/// Logs one warning with those of the broker configs `names` that Corelog ignores.
+pub(super) fn warn_about_ignored<'a>(names: impl Iterator<Item = &'a String>) {
+    let ignored = Vec::from_iter(names.map(String::as_str).filter(|name| config_docs::is_ignored(name)));
+    if !ignored.is_empty() {
+        tracing::warn!("these settings have no effect: {}", ignored.join(", "));
+    }
 }
 
 #[cfg(test)]

@@ -22,6 +22,14 @@ pub fn has_effect(name: &str) -> bool {
     find(name).is_some_and(|description| description.has_effect)
 }
 
+/// Returns true if `name`, with or without a listener prefix, is a known config whose value Corelog ignores.
+///
+/// `principal.builder.class` is not among them, because its only accepted value describes what Corelog does.
+pub fn is_ignored(name: &str) -> bool {
+    let name = broker_configs::strip_listener_prefix(name).unwrap_or(name);
+    find(name).is_some_and(|description| !description.has_effect) && name != "principal.builder.class"
+}
+
 /// Returns the description of a config, or `None` if the name is unknown.
 pub fn documentation(name: &str) -> Option<Cow<'static, str>> {
     let description = find(name)?;

@@ -28,6 +28,7 @@ use corelog_broker::http_memory::{HttpMemory, MeasuredAllocator};
 use corelog_broker::logging::LevelControl;
 use corelog_broker::run::sampler;
 use corelog_broker::security::audit::{Actor, Audit};
+use corelog_broker::security::ineffective;
 use corelog_broker::security::node::Security;
 use corelog_broker::{logging, run};
 use engine::mirror::NodeMirrors;
@@ -245,6 +246,7 @@ fn security(settings: &Settings, broker_settings: &BrokerSettings) -> Result<Sec
     let mut security = Security::new(&settings.listeners, configs, flags)?;
     settings.cluster.iter().try_for_each(|cluster| security.configure_cluster(cluster, flags))?;
     settings.http.iter().try_for_each(|http| security.check_http(http.address, flags))?;
+    ineffective::static_warnings(&security, flags).iter().for_each(|warning| tracing::warn!("{warning}"));
     let has_acls = configs.get("authorizer.class.name").is_some_and(|name| !name.is_empty());
     let by_default = (security.has_secured_listener() || has_acls).then_some(Path::new("-"));
     let audit_log = settings.audit_log.as_deref().or(by_default).filter(|path| *path != Path::new("off"));

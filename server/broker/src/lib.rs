@@ -40,6 +40,7 @@ pub mod request;
 pub mod response_memory;
 pub mod run;
 pub mod security;
+mod settings_monitor;
 pub mod stats;
 mod verified_partitions;
 pub mod working_memory;

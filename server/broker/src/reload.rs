@@ -26,14 +26,6 @@ use crate::security::scope::Configs;
 /// If a keystore or truststore cannot be loaded, or the initial SCRAM users are rejected.
 pub(crate) async fn start(broker: &Rc<Broker>) -> Result<(), String> {
     let (io, security) = (broker.io(), &broker.config.security);
-    if broker.authorizer.is_none() && !broker.image().acls.is_empty() {
-        tracing::warn!(
-            "the cluster has ACLs, but this node does not enforce them; set authorizer.class.name on all nodes"
-        );
-    }
-    if io.core() == 0 {
-        crate::security::ineffective_acls::warn(&broker.image().acls);
-    }
     if security.all_tls().next().is_some() {
         // Apply dynamically configured stores first. Otherwise a restart would trust peers that only the static stores
         // accept.

@@ -29,6 +29,7 @@ use crate::connection::{self, Connections};
 use crate::limit_monitor::LimitMonitor;
 use crate::reload;
 use crate::security::scope::CENTURY;
+use crate::settings_monitor::SettingsMonitor;
 use crate::{handlers, limits, listener, stats};
 
 /// The number of heartbeats for which a long task stays visible in the metrics, so that no scrape misses it.
@@ -309,10 +310,11 @@ fn start_heartbeat(io: &Io, shared: &SharedState) {
 }
 
 /// Task that periodically updates this core's gauges. On core 0, it also samples the limits of the whole node, and logs
-/// the limits that are nearly or completely used up on any core.
+/// the limits that are nearly or completely used up on any core, and the stored settings that have no effect.
 async fn publish_gauges(broker: Rc<Broker>, connections: Rc<Connections>) {
     let stats = broker.io().stats();
     let mut monitor = (broker.io().core() == 0).then(LimitMonitor::default);
+    let mut settings_monitor = SettingsMonitor::default();
     loop {
         broker.core.publish_stats();
         stats.connections.open.set(connections.count() as i64);
@@ -321,6 +323,7 @@ async fn publish_gauges(broker: Rc<Broker>, connections: Rc<Connections>) {
             broker.quotas.sample_limits();
             listener::sample_limits(&broker);
             monitor.check(broker.io().now(), &broker.config.shared.core_stats());
+            settings_monitor.check(&broker);
         }
         // Runs the `Publisher`, which therefore needs no timer of its own.
         broker.core.signals().notify();

@@ -286,7 +286,9 @@ fn samples_are_valid_as_they_are_or_with_insecure_alone() {
 fn every_setting_of_kafka_takes_effect_or_is_named_in_a_warning() {
     let (nodes, file) = (Nodes::new(2), sample("all-defaults.properties"));
     let log = nodes.check(1, &file, &["--insecure"]).unwrap();
-    let warned: Vec<&str> = log.split([' ', ',', '\n']).collect();
+    // The other warnings name the TLS and SASL settings, which this node has no listener for.
+    let lines = log.lines().filter(|line| !line.contains("because no listener of this node"));
+    let warned: Vec<&str> = lines.flat_map(|line| line.split([' ', ','])).collect();
     let translated = ["config.providers", "controller.quorum.bootstrap.servers", "security.inter.broker.protocol"];
     let (_, defaults) = file.split_once("\n\n").unwrap();
     for (name, _) in defaults.lines().filter_map(|line| line.split_once('=')) {

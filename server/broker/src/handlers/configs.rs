@@ -30,7 +30,8 @@ use crate::limits::{CHANGE_REQUEST_COPIES, ELEMENT_BYTES};
 use crate::reload;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::authorizer::{Operation, Resource, denial_message};
-use crate::security::node::{is_security_config, is_store_config};
+use crate::security::ineffective::LocalNode;
+use crate::security::node::is_security_config;
 use crate::security::tls::Tls;
 use crate::working_memory::charge;
 
@@ -274,25 +275,26 @@ async fn apply_changes(
     Ok(altered)
 }
 
-/// Validates the TLS and SASL changes in a request to alter configs. Resources with invalid changes are moved from
-/// `requested` to `rejected`. Returns true if this broker's keystores or truststores are affected.
+/// Validates the listener, TLS and SASL changes in a request to alter configs. Resources with invalid changes are moved
+/// from `requested` to `rejected`. Returns true if this broker's keystores or truststores are affected.
 ///
-/// The controller cannot do this check, because those files are local to the broker.
+/// The controller cannot do this check, because the listeners and their files are local to the broker.
 async fn check_security(broker: &Broker, requested: &mut ControllerRequest, rejected: &mut Altered) -> bool {
-    let security = &broker.config.security;
-    let is_open = !security.has_secured_listener() && security.all_tls().next().is_none();
     let own = ConfigResource::Broker(broker.node_id().to_string());
+    let cluster = ConfigResource::Broker(String::new());
+    let yield_budget = YieldBudget::new(broker.io());
     let (mut affects_stores, mut invalid) = (false, BTreeSet::new());
-    for (resource, replaces, settings) in per_broker_changes(requested) {
+    for (resource, replaces, settings) in broker_changes(requested) {
         // Any node accepts the deletion of a store override, because a bad store may keep its own broker from starting.
         let set = settings.iter().find(|(name, value)| value.is_some() && is_security_config(name));
-        let checked = match set {
-            _ if *resource == own && is_open => Ok(false),
-            _ if *resource == own => check_own_security(broker, replaces, &settings).await,
+        let checked = match set.filter(|_| *resource != own && *resource != cluster) {
             Some((name, _)) => Err(format!(
                 "The config {name} can only be changed by a request sent directly to the broker it applies to."
             )),
-            None => Ok(false),
+            None => match check_effects(broker, resource, &settings, &yield_budget).await {
+                Ok(()) if *resource == own => check_own_stores(broker, replaces, &settings).await,
+                checked => checked.map(|()| false),
+            },
         };
         match checked {
             Ok(concerns) => affects_stores |= concerns,
@@ -315,20 +317,20 @@ async fn check_security(broker: &Broker, requested: &mut ControllerRequest, reje
 /// A config name and its new value; `None` deletes the override.
 type Setting<'r> = (&'r str, Option<&'r str>);
 
-/// Returns the config changes in `requested` that target a specific broker rather than the cluster-wide defaults.
+/// Returns the config changes in `requested` that target a broker or the cluster-wide defaults.
 ///
 /// Each is `(broker, replaces_all, new settings)`. `replaces_all` is true for AlterConfigs and false for
 /// IncrementalAlterConfigs.
-fn per_broker_changes(requested: &ControllerRequest) -> Vec<(&ConfigResource, bool, Vec<Setting<'_>>)> {
-    let is_one = |resource: &ConfigResource| matches!(resource, ConfigResource::Broker(id) if !id.is_empty());
+fn broker_changes(requested: &ControllerRequest) -> Vec<(&ConfigResource, bool, Vec<Setting<'_>>)> {
+    let is_broker = |resource: &ConfigResource| matches!(resource, ConfigResource::Broker(_));
     match requested {
         ControllerRequest::AlterConfigs { resources, .. } => {
-            Vec::from_iter(resources.iter().filter(|(resource, _)| is_one(resource)).map(|(resource, all)| {
+            Vec::from_iter(resources.iter().filter(|(resource, _)| is_broker(resource)).map(|(resource, all)| {
                 (resource, true, all.iter().map(|(name, value)| (name.as_str(), value.as_deref())).collect())
             }))
         }
         ControllerRequest::IncrementalAlterConfigs { resources, .. } => {
-            Vec::from_iter(resources.iter().filter(|(resource, _)| is_one(resource)).map(|(resource, all)| {
+            Vec::from_iter(resources.iter().filter(|(resource, _)| is_broker(resource)).map(|(resource, all)| {
                 let all =
                     all.iter().map(|it| (it.name.as_str(), it.value.as_deref().filter(|_| it.operation != DELETE)));
                 (resource, false, all.collect())
@@ -338,24 +340,42 @@ fn per_broker_changes(requested: &ControllerRequest) -> Vec<(&ConfigResource, bo
     }
 }
 
-/// Validates changes to this broker's security configs. Returns true if they affect a keystore or truststore.
-async fn check_own_security(broker: &Broker, replaces: bool, settings: &[Setting<'_>]) -> Result<bool, String> {
-    let (security, mut configs) = (&broker.config.security, reload::effective_configs(broker));
-    let belongs_to = |name: &str, tls: &Tls| name.starts_with(&listener_prefix(tls.listener()));
-    let is_updatable = |name: &str| is_store_config(name) && security.all_tls().any(|tls| belongs_to(name, tls));
-    if let Some((name, _)) =
-        settings.iter().find(|(name, value)| value.is_some() && is_security_config(name) && !is_updatable(name))
-    {
-        return Err(format!(
-            "Cannot update these configs dynamically: Set({name}). Only the keystore and truststore of a TLS \
-             client listener can be updated, using the prefix listener.name.<lowercase name>. Changed files \
-             are reloaded automatically."
-        ));
+/// Rejects the first new value among the broker configs `settings` that would have no effect.
+async fn check_effects(
+    broker: &Broker,
+    resource: &ConfigResource,
+    settings: &[Setting<'_>],
+    yield_budget: &YieldBudget,
+) -> Result<(), String> {
+    let id = match resource.to_wire().1 {
+        "" => None,
+        text => match text.parse() {
+            Ok(id) => Some(id),
+            // The controller rejects the resource.
+            Err(_) => return Ok(()),
+        },
+    };
+    for (name, value) in settings {
+        yield_budget.spend(1).await;
+        let image = broker.image();
+        let node = LocalNode { id: broker.node_id(), security: &broker.config.security, image: &image };
+        value.map_or(Ok(()), |value| node.check_dynamic(id, name, value))?;
     }
+    Ok(())
+}
+
+/// Validates changes to this broker's keystores and truststores. Returns true if there are any.
+async fn check_own_stores(broker: &Broker, replaces: bool, settings: &[Setting<'_>]) -> Result<bool, String> {
+    let security = &broker.config.security;
+    if security.all_tls().next().is_none() {
+        return Ok(false);
+    }
+    let mut configs = reload::effective_configs(broker);
+    let belongs_to = |name: &str, tls: &Tls| name.starts_with(&listener_prefix(tls.listener()));
     let removed: Vec<String> = configs.keys().filter(|_| replaces).cloned().collect();
     let mut names = Vec::new();
     for (name, value) in removed.iter().map(|name| (name.as_str(), None)).chain(settings.iter().copied()) {
-        if is_updatable(name) {
+        if security.reloads(name) {
             security.apply_change(&mut configs, name, value);
             names.push(name.to_owned());
         }

@@ -2,6 +2,7 @@
 //!
 //! A [`listener`] uses [`tls`], [`sasl`], both or neither, according to the configs in its [`scope`]. [`node`] holds
 //! the security state of a node. The [`authorizer`] evaluates ACLs, and [`audit`] logs denials and changes.
+//! [`ineffective`] finds the settings that have no effect.
 //!
 //! This module knows nothing of connections or requests. `connection::authentication` establishes the principal of a
 //! connection, and `handlers::access` checks its requests.
@@ -11,7 +12,7 @@ pub mod authorizer;
 pub mod caller;
 pub mod certificates;
 pub mod controller_listener;
-pub(crate) mod ineffective_acls;
+pub mod ineffective;
 pub mod jaas;
 pub mod listener;
 mod local_peers;

@@ -34,13 +34,13 @@ pub const HTTP_LISTENER: &str = "HTTP";
 const MIN_METRICS_SECRET_BYTES: usize = 16;
 
 /// Prefixes of the security configs that can be set per listener.
-const PER_LISTENER_PREFIXES: [&str; 4] = ["ssl.", "sasl.", "connections.max.reauth.", "connection.failed."];
+pub(super) const PER_LISTENER_PREFIXES: [&str; 4] = ["ssl.", "sasl.", "connections.max.reauth.", "connection.failed."];
 
 /// Name prefixes of the configs that can be set for a whole listener, but not for just one of its SASL mechanisms.
 const LISTENER_WIDE_PREFIXES: [&str; 4] = ["ssl.", "sasl.enabled.", "sasl.server.max.", "connection.failed."];
 
 /// The connection limits that can be set per listener.
-const PER_LISTENER_LIMITS: [&str; 3] =
+pub(super) const PER_LISTENER_LIMITS: [&str; 3] =
     ["max.connections", "max.connection.creation.rate", "socket.connection.setup.timeout.ms"];
 
 /// Prefixes of the security configs that always apply to the whole node.
@@ -82,9 +82,9 @@ pub struct Security {
     pub audit: Arc<Audit>,
     /// The TLS state for connections between nodes, if they use configured certificates. `None` otherwise, such as when
     /// the certificate is derived from `--cluster-secret`.
-    cluster_tls: Option<Tls>,
+    pub(super) cluster_tls: Option<Tls>,
     /// The static configs that the node was started with.
-    configs: Configs,
+    pub(super) configs: Configs,
 }
 
 /// The credentials for reading the metrics, and the TLS settings of the HTTP port.
@@ -280,6 +280,11 @@ impl Security {
         self.listeners.iter().flat_map(|listener| &listener.tls).chain(&self.cluster_tls).chain(metrics_tls)
     }
 
+    /// Returns true if `name` is a dynamic keystore or truststore config of one of this node's TLS listeners.
+    pub fn reloads(&self, name: &str) -> bool {
+        is_store_config(name) && self.all_tls().any(|tls| name.starts_with(&listener_prefix(tls.listener())))
+    }
+
     /// Returns the static configs, overlaid with the dynamically configured keystores and truststores.
     pub fn effective_configs(&self, values: &BrokerValues<'_>) -> Configs {
         let mut configs = self.configs.clone();
@@ -329,7 +334,7 @@ pub fn is_store_config(name: &str) -> bool {
 }
 
 /// Returns true if config `name` is prefixed with both a listener and a SASL mechanism.
-fn is_mechanism_config(name: &str) -> bool {
+pub(super) fn is_mechanism_config(name: &str) -> bool {
     let prefix = broker_configs::strip_listener_prefix(name)
         .and_then(|base_name| name.strip_suffix(base_name))
         .unwrap_or_default();
@@ -343,7 +348,8 @@ pub fn is_security_config(name: &str) -> bool {
 }
 
 /// Checks for `listener.name.*` configs that would have no effect, and either fails or logs a warning. They are not
-/// silently ignored, because the operator presumably relies on them.
+/// silently ignored, because the operator presumably relies on them. The module `ineffective` reports the configs whose
+/// effect depends on the state of a listener.
 fn check_prefixes(
     listeners: &[ListenerConfig],
     controller: Option<&ControllerListener>,

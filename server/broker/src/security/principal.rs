@@ -34,6 +34,16 @@ pub fn super_users(list: Option<&str>) -> impl Iterator<Item = &str> {
     list.unwrap_or_default().split(';').map(str::trim).filter(|principal| !principal.is_empty())
 }
 
+/// Returns the entries of `super.users` that are not of the form `User:NAME`, or that look like several principals. A
+/// comma is normal only in a distinguished name, such as `User:CN=a,OU=b`.
+pub fn malformed_super_users(list: Option<&str>) -> impl Iterator<Item = &str> {
+    let prefix = principal_of("");
+    super_users(list).filter(move |entry| {
+        let name = entry.strip_prefix(&prefix).unwrap_or_default();
+        name.is_empty() || name.contains(&prefix) || name.contains(',') && !name.contains('=')
+    })
+}
+
 /// The attribute OIDs that have a keyword in RFC 2253. Java prints all others as an OID with a hex value.
 const KEYWORDS: [(&str, &str); 9] = [
     ("2.5.4.3", "CN"),

@@ -54,7 +54,6 @@ fn append_beyond_max_value_size_is_rejected() {
         let names = "n".repeat(30_000);
         for (resource, name, first, second) in [
             ((2, "t"), "leader.replication.throttled.replicas", &short, &more),
-            ((4, "1"), "sasl.enabled.mechanisms", &names, &"m".repeat(31_000)),
             ((16, "m"), "metrics", &names, &"m".repeat(31_000)),
         ] {
             assert_eq!(change(&mut client, resource, name, SET, first).await.0, ACCEPTED, "{name}");
@@ -112,6 +111,7 @@ fn client_metrics_match_patterns_are_validated() {
 }
 
 const NOT_DYNAMIC: &str = "Cannot update these configs dynamically";
+const NO_EFFECT: &str = "The config would have no effect";
 const PER_BROKER_ONLY: &str = "Cannot update these configs at default cluster level, broker id must be specified";
 const PRINCIPAL_BUILDER: &str = "org.apache.kafka.common.security.authenticator.DefaultKafkaPrincipalBuilder";
 
@@ -128,16 +128,16 @@ fn dynamic_broker_configs_match_kafka() {
             ("listener.name.plaintext.max.connections", "x", "Not a number of type INT", "Not a number of type INT"),
             ("listener.name.plaintext.max.connection.creation.rate", "10", "", ""),
             ("listener.name.plaintext.num.network.threads", "4", "", ""),
-            ("listener.name.other.max.connections.per.ip", "5", "", PER_BROKER_ONLY),
-            ("listener.name.plaintext.sasl.enabled.mechanisms", "PLAIN", "", PER_BROKER_ONLY),
-            ("listener.name.plaintext.num.partitions", "4", "", PER_BROKER_ONLY),
+            // Kafka stores the next four, which would have no effect in Corelog.
+            ("listener.name.other.max.connections", "5", NO_EFFECT, NO_EFFECT),
+            ("listener.name.other.max.connections.per.ip", "5", NO_EFFECT, PER_BROKER_ONLY),
+            ("listener.name.plaintext.sasl.enabled.mechanisms", "PLAIN", NO_EFFECT, PER_BROKER_ONLY),
+            ("listener.name.plaintext.num.partitions", "4", NO_EFFECT, PER_BROKER_ONLY),
             ("listener.name.plaintext.plugin.secret", "4", "", PER_BROKER_ONLY),
             ("metric.reporters", "org.apache.kafka.common.metrics.JmxReporter", "", ""),
             ("metric.reporters", "", "", ""),
             ("metric.reporters", "no.such.Class", "no.such.Class", "no.such.Class"),
-            ("listener.security.protocol.map", "PLAINTEXT:plaintext, X:SSL", "", PER_BROKER_ONLY),
-            ("listener.security.protocol.map", "PLAINTEXT:SSL", "PLAINTEXT", PER_BROKER_ONLY),
-            ("listener.security.protocol.map", "PLAINTEXT:PLAINTEXT,X:Y", "X:Y", PER_BROKER_ONLY),
+            ("listener.security.protocol.map", "PLAINTEXT:plaintext, X:SSL", NO_EFFECT, PER_BROKER_ONLY),
             ("principal.builder.class", PRINCIPAL_BUILDER, "", PER_BROKER_ONLY),
             ("server.max.startup.time.ms", "1", NOT_DYNAMIC, NOT_DYNAMIC),
             ("unstable.api.versions.enable", "true", NOT_DYNAMIC, NOT_DYNAMIC),
@@ -228,16 +228,17 @@ fn all_configs_of_sasl_are_replaced_for_one_broker_at_a_time() {
                 alter_configs::AlterConfigsResource { resource_type: 4, resource_name: resource.into(), configs };
             alter_configs::AlterConfigsRequest { resources: vec![resource], validate_only: false }
         };
-        let (mechanisms, service) = ("sasl.enabled.mechanisms", "sasl.kerberos.service.name");
-        for configs in [&[(mechanisms, "PLAIN"), (service, "kafka")][..], &[(mechanisms, "SCRAM-SHA-256")]] {
+        let builder = "principal.builder.class";
+        let flush = "log.flush.interval.ms";
+        for configs in [&[(builder, PRINCIPAL_BUILDER), (flush, "5")][..], &[(builder, PRINCIPAL_BUILDER)]] {
             assert_eq!(client.request(&replace("1", configs), 2).await.responses[0].error_code, ACCEPTED);
             let rejected = client.request(&replace("", configs), 2).await;
             let rejected = &rejected.responses[0];
             assert_eq!(rejected.error_code, E::InvalidRequest.code());
             assert!(rejected.error_message.as_deref().is_some_and(|reason| reason.starts_with(PER_BROKER_ONLY)));
         }
-        let observed = client.request(&described(4, "1", &[mechanisms, service]), 4).await;
+        let observed = client.request(&described(4, "1", &[builder, flush]), 4).await;
         let observed: Vec<_> = observed.results[0].configs.iter().map(|config| config.value.as_deref()).collect();
-        assert_eq!(observed, [Some("SCRAM-SHA-256"), None], "AlterConfigs resets omitted configs");
+        assert_eq!(observed, [Some(PRINCIPAL_BUILDER), None], "AlterConfigs resets omitted configs");
     });
 }

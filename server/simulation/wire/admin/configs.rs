@@ -155,7 +155,7 @@ fn configs_without_effect_on_single_node_are_accepted() {
 }
 
 #[test]
-fn sasl_and_tls_configs_are_per_broker() {
+fn sasl_and_tls_configs_are_refused_but_can_be_deleted() {
     TestBroker::new(62, &[]).run_client(|io, address| async move {
         let mut client = Client::connect(&io, address, "c").await;
         for (name, value) in [
@@ -164,17 +164,8 @@ fn sasl_and_tls_configs_are_per_broker() {
             ("sasl.login.refresh.window.factor", "0.5"),
             ("ssl.client.auth", "required"),
         ] {
-            assert_eq!(
-                client.request(&altered(4, "1", name, value, true), 1).await.responses[0].error_code,
-                0,
-                "{name}"
-            );
-            let observed = client.request(&described(4, "1", &[name]), 4).await;
-            let observed = &observed.results[0].configs[0];
-            assert_eq!(
-                (observed.value.as_deref(), observed.config_source, observed.read_only),
-                (Some(value), 2, false)
-            );
+            let rejected = client.request(&altered(4, "1", name, value, true), 1).await;
+            assert_eq!(rejected.responses[0].error_code, E::InvalidRequest.code(), "{name}");
             let rejected = client.request(&altered(4, "", name, value, true), 1).await;
             let reason = "Cannot update these configs at default cluster level, broker id must be specified";
             let reason = format!("{reason}: Set({name})");

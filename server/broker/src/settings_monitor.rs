@@ -1,0 +1,73 @@
+//! Warns about the settings in the cluster metadata that have no effect on this node.
+//!
+//! Invariant: a warning is logged once, at startup or when its cause appears. It is logged again only if the cause has
+//! disappeared in between.
+
+use std::collections::BTreeSet;
+
+use engine_metadata::metadata::features::{self, ELIGIBLE_LEADER_REPLICAS_VERSION};
+
+use crate::broker::Broker;
+use crate::security::ineffective::LocalNode;
+
+/// The warnings that applied at the last check. Owned by core 0.
+#[derive(Default)]
+pub(crate) struct SettingsMonitor {
+    /// The metadata offset of the last check.
+    offset: Option<i64>,
+    warnings: BTreeSet<String>,
+}
+
+impl SettingsMonitor {
+    /// Logs the warnings that are new since the last call.
+    pub(crate) fn check(&mut self, broker: &Broker) {
+        let image = broker.image();
+        if self.offset.replace(image.offset) == Some(image.offset) {
+            return;
+        }
+        let node = LocalNode { id: broker.node_id(), security: &broker.config.security, image: &image };
+        for warning in self.new_warnings(&node, broker.authorizer.is_some()) {
+            tracing::warn!("{warning}");
+        }
+    }
+
+    fn new_warnings(&mut self, node: &LocalNode<'_>, has_authorizer: bool) -> Vec<String> {
+        let mut warnings = BTreeSet::from_iter(node.dynamic_warnings());
+        if !has_authorizer && !node.image.acls.is_empty() {
+            warnings.insert(
+                "the cluster has ACLs, but this node does not enforce them; set authorizer.class.name on all nodes"
+                    .to_owned(),
+            );
+        }
+        if features::level(node.image, ELIGIBLE_LEADER_REPLICAS_VERSION) == 0 {
+            warnings.insert(format!(
+                "{ELIGIBLE_LEADER_REPLICAS_VERSION} is 0, but eligible leader replicas are always enabled; run \
+                 `corelog cluster features set {ELIGIBLE_LEADER_REPLICAS_VERSION}=1`, which also removes the \
+                 per-broker values of min.insync.replicas"
+            ));
+        }
+        let new = warnings.difference(&self.warnings).cloned().collect();
+        self.warnings = warnings;
+        new
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use engine_metadata::metadata::image::MetadataImage;
+
+    use super::*;
+    use crate::security::node::Security;
+
+    #[test]
+    fn a_warning_is_logged_each_time_its_cause_appears() {
+        let security = Security::default();
+        let mut monitor = SettingsMonitor::default();
+        let counts = [1, 0, 0, 1, 0].map(|level| {
+            let mut image = MetadataImage::default();
+            image.features.insert(ELIGIBLE_LEADER_REPLICAS_VERSION.to_owned(), level);
+            monitor.new_warnings(&LocalNode { id: 1, security: &security, image: &image }, false).len()
+        });
+        assert_eq!(counts, [0, 1, 0, 0, 1]);
+    }
+}

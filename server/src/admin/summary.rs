@@ -56,6 +56,11 @@ impl AdminClient {
         self.summary(Target::Any, &SummaryRequest::Totals)
     }
 
+    /// Returns true if broker `id` enforces ACLs.
+    pub(crate) fn has_authorizer(&self, id: i32) -> AdminResult<bool> {
+        self.summary(Target::Broker(id), &SummaryRequest::Totals).map(|totals: Totals| totals.has_authorizer)
+    }
+
     /// Returns one page of topics, with their sizes if the client may describe the cluster.
     pub(crate) fn topic_page(&self, query: TopicQuery) -> AdminResult<Gathered<TopicPage>> {
         let mut page: TopicPage = self.summary(Target::Any, &SummaryRequest::Topics(query))?;

@@ -87,6 +87,8 @@ pub(in crate::admin) struct NodeFacts {
     pub has_lost_vote: bool,
     /// True if the broker reports that it should vote but cannot.
     pub expects_vote: bool,
+    /// Whether the broker enforces ACLs.
+    pub has_authorizer: Option<bool>,
     pub faults: StorageFaults,
     pub producer_memory: ProducerMemoryReport,
     pub stalled_cores: Vec<usize>,

@@ -58,6 +58,7 @@ pub(crate) enum Cause {
     NodeFenced,
     NodeUnreachable,
     VoteLost,
+    AuthorizerMissing,
     CorruptRecords,
     UploadsStalled,
     DeadLettersStalled,

@@ -310,6 +310,9 @@ impl<'c> Survey<'c> {
                 self.read_mirrors(topic.as_ref());
             }
         }
+        if matches!(subject, Subject::Cluster | Subject::Node(_)) {
+            self.read_authorizers();
+        }
         self.observe(subject, topic.as_ref());
         self.find_stable_positions();
         self.read_candidate_ends();
@@ -382,6 +385,19 @@ impl<'c> Survey<'c> {
         if self.facts.nodes.values().any(|node| node.roles().is_empty()) {
             let decommissioned = self.admin.balance().map(|it| it.decommissioned).unwrap_or_default();
             self.facts.nodes.retain(|id, node| !node.roles().is_empty() || !decommissioned.contains(id));
+        }
+    }
+
+    /// Reads which brokers enforce ACLs, if there are several to compare.
+    fn read_authorizers(&mut self) {
+        let admin = self.admin;
+        let brokers = self.reachable_brokers();
+        if brokers.len() < 2 {
+            return;
+        }
+        for (id, response) in in_parallel(brokers, |id| admin.has_authorizer(*id)) {
+            let has_authorizer = self.note(&format!("The authorizer of node {id}"), response);
+            self.facts.nodes.entry(id).or_default().has_authorizer = has_authorizer;
         }
     }
 

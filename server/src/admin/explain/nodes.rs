@@ -93,8 +93,19 @@ pub(super) fn diagnose(facts: &Facts, id: i32) -> Vec<Finding> {
         node.uploads(),
         dead_letters(facts, id),
         producers(facts, id),
+        missing_authorizer(facts, id),
     ];
     findings.into_iter().flatten().chain(node.disks()).collect()
+}
+
+/// Returns the finding that node `id` has no authorizer although another broker has one.
+fn missing_authorizer(facts: &Facts, id: i32) -> Option<Finding> {
+    let is_expected = facts.nodes.values().any(|node| node.has_authorizer == Some(true));
+    (is_expected && facts.nodes.get(&id)?.has_authorizer == Some(false)).then(|| {
+        Finding::new(Cause::AuthorizerMissing, format!("Node {id} does not enforce ACLs, but other brokers do."))
+            .detail("Every client that the node admits has full access through it.")
+            .step(format!("set authorizer.class.name on node {id}, and restart the node"), None)
+    })
 }
 
 /// Returns the finding that share partitions on node `id` cannot write their dead letters.

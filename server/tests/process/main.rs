@@ -27,6 +27,7 @@ mod generated;
 mod groups;
 mod host;
 mod http_api;
+mod ineffective;
 mod kafka_configs;
 mod large_batches;
 mod large_machines;

@@ -40,8 +40,12 @@ Corelog accepts the settings below because tools set them, but they have no effe
 Under `listener.name.NAME.`, only connection limits, TLS and SASL settings take effect. Dynamic broker settings
 with custom names (for Kafka plugins) are stored, reported as sensitive, and ignored.
 
-In a `.properties` file, ignored and unknown settings are listed in one warning at startup. The node refuses to start if
-ignoring a setting could weaken security or start a separate cluster. With `--set` and TOML, an unknown name is an error.
+A node warns about each ignored broker setting, whether it is static or dynamic. `corelog cluster config set`,
+`corelog topic` and `corelog apply` print a note when they set an ignored setting. See also
+[Settings without effect](security.md#settings-without-effect).
+
+In a `.properties` file, unknown settings are listed in the warning too. The node refuses to start if ignoring a setting
+could weaken security or start a separate cluster. With `--set` and TOML, an unknown name is an error.
 ";
 
 const METRICS_INTRO: &str = "\

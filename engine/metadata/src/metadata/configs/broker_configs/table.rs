@@ -280,13 +280,15 @@ pub(super) const CONFIGS: &[BrokerConfigDef] = configs! {
     /// The delay before a deleted segment's file is removed from disk. The default for the topic config
     /// file.delete.delay.ms.
     ignored("log.segment.delete.delay.ms", T::Long, Some("60000"), V::AtLeast(0), Dynamic),
-    /// The maximum number of new connections accepted per second.
+    /// The maximum number of new connections accepted per second, on all listeners together. A listener can also have
+    /// its own limit.
     supported("max.connection.creation.rate", T::Int, Some("2147483647"), V::AtLeast(1), Dynamic),
     /// The maximum number of open connections.
     supported("max.connections", T::Int, Some("2147483647"), V::AtLeast(1), Dynamic),
     /// The maximum number of open connections from one IP address.
     supported("max.connections.per.ip", T::Int, Some("2147483647"), V::AtLeast(0), Dynamic),
-    /// Overrides of max.connections.per.ip for individual IP addresses, as a list of ADDRESS:NUMBER.
+    /// Overrides of max.connections.per.ip for individual IP addresses, as a list of ADDRESS:NUMBER. Of several entries
+    /// for one address, the last counts.
     supported("max.connections.per.ip.overrides", T::String, Some(""), V::Any, Dynamic),
     /// The maximum number of incremental fetch sessions that the broker keeps.
     supported("max.incremental.fetch.session.cache.slots", T::Int, Some("1000"), V::AtLeast(0), Fixed),

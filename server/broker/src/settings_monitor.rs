@@ -5,10 +5,14 @@
 
 use std::collections::BTreeSet;
 
+use engine_metadata::metadata::acls::{AclBinding, Defect};
 use engine_metadata::metadata::features::{self, ELIGIBLE_LEADER_REPLICAS_VERSION};
 
 use crate::broker::Broker;
 use crate::security::ineffective::LocalNode;
+
+/// The most ACLs without an effect that the log names.
+const MAX_NAMED_ACLS: usize = 10;
 
 /// The warnings that applied at the last check. Owned by core 0.
 #[derive(Default)]
@@ -16,14 +20,18 @@ pub(crate) struct SettingsMonitor {
     /// The metadata offset of the last check.
     offset: Option<i64>,
     warnings: BTreeSet<String>,
+    /// The warnings about the ACLs at startup. A later scan of all ACLs would delay the core at every change.
+    acl_warnings: Vec<String>,
 }
 
 impl SettingsMonitor {
     /// Logs the warnings that are new since the last call.
     pub(crate) fn check(&mut self, broker: &Broker) {
         let image = broker.image();
-        if self.offset.replace(image.offset) == Some(image.offset) {
-            return;
+        match self.offset.replace(image.offset) {
+            Some(offset) if offset == image.offset => return,
+            Some(_) => {}
+            None => self.acl_warnings = image.acls.iter().filter_map(acl_warning).take(MAX_NAMED_ACLS).collect(),
         }
         let node = LocalNode { id: broker.node_id(), security: &broker.config.security, image: &image };
         for warning in self.new_warnings(&node, broker.authorizer.is_some()) {
@@ -39,6 +47,7 @@ impl SettingsMonitor {
                     .to_owned(),
             );
         }
+        warnings.extend(self.acl_warnings.iter().cloned());
         if features::level(node.image, ELIGIBLE_LEADER_REPLICAS_VERSION) == 0 {
             warnings.insert(format!(
                 "{ELIGIBLE_LEADER_REPLICAS_VERSION} is 0, but eligible leader replicas are always enabled; run \
@@ -50,6 +59,11 @@ impl SettingsMonitor {
         self.warnings = warnings;
         new
     }
+}
+
+fn acl_warning(acl: AclBinding) -> Option<String> {
+    let defect = Defect::find(&acl.rule.principal, &acl.rule.host)?;
+    Some(format!("the ACL \"{acl}\" has no effect, because {defect}; see `corelog acl list`, and replace or delete it"))
 }
 
 #[cfg(test)]

@@ -27,6 +27,8 @@ pub(super) struct PartitionView {
 pub(crate) struct Router {
     pub io: Io,
     pub rng: TestRng,
+    /// The time limit of a request, 3 s unless changed.
+    pub timeout_ms: u64,
     addresses: Vec<SocketAddr>,
     connections: BTreeMap<i32, Connection>,
     /// Cached metadata by (topic, partition). It comes from an arbitrary broker and may be stale.
@@ -37,14 +39,22 @@ pub(crate) struct Router {
 
 impl Router {
     pub(crate) fn new(io: Io, addresses: Vec<SocketAddr>, rng: TestRng) -> Router {
-        Router { io, rng, addresses, connections: BTreeMap::new(), metadata: BTreeMap::new(), coordinator: None }
+        Router {
+            io,
+            rng,
+            timeout_ms: 3_000,
+            addresses,
+            connections: BTreeMap::new(),
+            metadata: BTreeMap::new(),
+            coordinator: None,
+        }
     }
 
     pub(super) fn random_broker(&mut self) -> i32 {
         self.rng.between(1, self.addresses.len() as u64) as i32
     }
 
-    /// Pipelines `requests` to `broker` and returns the responses. Times out after 3 s.
+    /// Pipelines `requests` to `broker` and returns the responses.
     pub(super) async fn request_all<'a, R: Request<'a>>(
         &mut self,
         broker: i32,
@@ -68,7 +78,7 @@ impl Router {
             Ok((connection, responses))
         };
         let timeout = async {
-            self.io.sleep(ms(3_000)).await;
+            self.io.sleep(ms(self.timeout_ms)).await;
             Err(ConnectionLost)
         };
         let (connection, responses) = or(exchange, timeout).await?;

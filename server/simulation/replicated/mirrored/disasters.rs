@@ -218,7 +218,7 @@ impl Run {
         let mirror = &self.pair.mirror;
         let is_full = self.rng.one_in(3);
         if is_full {
-            mirror.cluster.brokers().iter().for_each(|broker| broker.fill_disks(None, 8 << 20));
+            mirror.cluster.brokers().iter().for_each(|broker| broker.fill_disks(None, 200_000));
             self.pair.world.run_for(ms(3_000));
         }
         mirror.fail_over();

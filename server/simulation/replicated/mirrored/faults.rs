@@ -42,14 +42,19 @@ impl Side {
         self.set_setting("super.users", "User:ANONYMOUS");
     }
 
-    pub(super) fn try_add_acl(&self, (permission, principal, host): Acl) -> ErrorCode {
+    pub(super) fn try_add_acl(&self, acl: Acl) -> ErrorCode {
+        const READ: i8 = 3;
+        self.try_add_acl_for(acl, READ)
+    }
+
+    pub(super) fn try_add_acl_for(&self, (permission, principal, host): Acl, operation: i8) -> ErrorCode {
         let creation = AclCreation {
             resource_type: 2,
             resource_name: TOPIC.into(),
             resource_pattern_type: 3,
             principal: principal.into(),
             host: host.into(),
-            operation: 3,
+            operation,
             permission_type: permission.code(),
         };
         self.retry("an ACL", async move |router| {

@@ -137,7 +137,7 @@ impl Relay {
                 (Tampering::Endless(size), ApiKey::Fetch) => {
                     client.write(vec![size.to_be_bytes().to_vec().into()]).await.ok()?;
                     loop {
-                        client.write(vec![vec![0; 1_000].into()]).await.ok()?;
+                        client.write(vec![vec![0; 10].into()]).await.ok()?;
                         self.io.sleep(ms(100)).await;
                     }
                 }

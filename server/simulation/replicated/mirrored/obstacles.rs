@@ -4,7 +4,9 @@ use engine::mirror::api::{Action, Created, DigestRequest, Digests, MirrorSetting
 use engine_metadata::metadata::configs::broker_configs::MAX_VERSION;
 use engine_metadata::metadata::features::CORELOG_VERSION;
 use engine_runtime::io::sim::CrashKind;
-use wire::protocol::messages::alter_client_quotas::{AlterClientQuotasRequest, RequestEntityData, RequestEntryData, OpData};
+use wire::protocol::messages::alter_client_quotas::{
+    AlterClientQuotasRequest, OpData, RequestEntityData, RequestEntryData,
+};
 use wire::protocol::messages::create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic};
 use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
 use wire::protocol::messages::produce::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData};
@@ -221,7 +223,7 @@ fn a_partition_that_only_the_source_has_counts_as_stranded() {
     pair.mirror.create_mirror(settings(".*"));
     let outcome = pair.mirror.replace(TOPIC, true);
     assert_eq!(outcome.stranded_offsets, Some(1));
-    assert!(outcome.refusal.is_some_and(|refusal| refusal.contains("partition 1 has stranded records")));
+    assert!(outcome.refusal.is_some_and(|refusal| refusal.contains("Partition 1 has stranded records")));
 }
 
 #[test]
@@ -242,15 +244,20 @@ fn a_narrow_link_is_used_fully() {
 #[test]
 #[ignore = "long"]
 fn a_failover_ends_on_full_disks() {
-    let pair = Pair::start(1, 3);
+    let pair = Pair::stopped(1, 1, 3);
+    for broker in pair.mirror.cluster.brokers() {
+        broker.resize(1 << 20, 32 << 20);
+        pair.world.put_file(broker.broker, "/of-others".as_ref(), &vec![0; 60 << 20]);
+        broker.fill_disks(None, 40 << 20);
+    }
+    pair.source.start();
+    pair.mirror.start();
     pair.source.create_topic(TOPIC, &[1], &[]);
     pair.source.begin_transaction(TOPIC);
     pair.mirror.create_mirror(settings(".*"));
     pair.mirror.move_to(&[1, 2, 3]);
     pair.assert_equal(TOPIC);
-    pair.mirror.cluster.brokers().iter().for_each(|broker| broker.fill_disks(None, 8 << 20));
-    pair.world.run_for(ms(3_000));
-    pair.source.produce(1);
+    pair.source.produce_to(TOPIC, 100, 400_000);
     pair.mirror.wait_for_problem("disk is full");
     pair.source.crash(1, CrashKind::Kill);
     pair.mirror.fail_over();
@@ -277,12 +284,23 @@ fn a_partition_that_cannot_be_sealed_says_why() {
 
 #[test]
 fn a_promotion_waits_for_equal_configs() {
-    let pair = Pair::in_sync(&[]);
-    // The copy's own local retention must not exceed the total retention.
-    pair.mirror.set_config("local.retention.ms", "86400000");
+    const ALL: i8 = 2;
+    const DESCRIBE_CONFIGS: i8 = 10;
+    let pair = Pair::stopped(1, 1, 1);
+    pair.source.enable_authorizer();
+    pair.source.set_setting("super.users", "User:admin");
+    pair.source.set_setting("allow.everyone.if.no.acl.found", "true");
+    pair.source.start();
+    pair.mirror.start();
+    pair.source.create_topic(TOPIC, &[1], &[]);
+    pair.mirror.create_mirror(settings(".*"));
+    pair.mirror.sync();
+    for (acl, operation) in [(allow("User:*"), ALL), (deny("User:*", "*"), DESCRIBE_CONFIGS)] {
+        assert_eq!(pair.source.try_add_acl_for(acl, operation), ErrorCode::None);
+    }
     pair.source.set_config("retention.ms", "3600000");
     assert_promotion_waits(&pair.mirror, "has other configs");
-    pair.mirror.set_config("local.retention.ms", "60000");
+    pair.source.delete_acl(deny("User:*", "*"));
     pair.mirror.wait_until_writable();
     assert_eq!(pair.mirror.configs()["retention.ms"], "3600000");
 }
@@ -364,7 +382,8 @@ fn verification_obeys_the_rate_and_a_quota_of_the_source() {
     pair.source.retry("a quota", async |router| {
         let entity = vec![RequestEntityData { entity_type: "client-id".into(), entity_name: None }];
         let ops = vec![OpData { key: "consumer_byte_rate".into(), value: 130_000.0, remove: false }];
-        let request = AlterClientQuotasRequest { entries: vec![RequestEntryData { entity, ops }], validate_only: false };
+        let request =
+            AlterClientQuotasRequest { entries: vec![RequestEntryData { entity, ops }], validate_only: false };
         router.request_any(request, 1).await
     });
     assert!(matches!(read_digests(&pair), (40, 1..)));

@@ -394,7 +394,12 @@ impl Side {
 
     /// Sends a request about this cluster's mirror.
     pub(super) fn try_act(&self, action: Action) -> Result<serde_json::Value, String> {
-        self.retry("the mirror's API", async move |router| act(router, action.clone()).await)
+        self.retry("the mirror's API", async move |router| {
+            if matches!(action, Action::Digests(_)) {
+                router.timeout_ms = 30_000;
+            }
+            act(router, action.clone()).await
+        })
     }
 
     pub(super) fn act(&self, action: Action) -> serde_json::Value {

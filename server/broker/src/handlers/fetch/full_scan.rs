@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use engine_coordinator::fetching::{FetchEntry, FetchPartitions, PartitionOffsets, TopicKey};
+use engine_coordinator::fetching::{FetchEntry, FetchPartitions, PartitionOffsets, Placeholders, TopicKey};
 use engine_metadata::metadata::image::{MetadataImage, Topic};
 use engine_runtime::io::YieldBudget;
 use engine_storage::shard::message::{Read, ReadFrom, ReadPart, Reply, Request};
@@ -64,7 +64,9 @@ pub(super) async fn check_offsets(broker: &Broker, image: &MetadataImage, partit
         }
     }
     let read = |shard, parts: Vec<ReadFrom>| {
-        let read = Read { read_committed: mode.read_committed, max_bytes: 0, min_one_batch: false, parts };
+        // Only a read of the last batches shows that they are placeholders.
+        let min_one_batch = mode.placeholders == Placeholders::Omitted;
+        let read = Read { read_committed: mode.read_committed, max_bytes: 0, min_one_batch, parts };
         broker.core.request(shard, Request::Read(read))
     };
     let groups = fan_out.into_groups();

@@ -411,7 +411,8 @@ impl Call<'_> {
     }
 }
 
-/// Returns the offsets of `logs` beyond the source's `cuts`, including all of a partition that the source has not copied.
+/// Returns the offsets of `logs` beyond the source's `cuts`, including all of a partition that the source has not
+/// copied.
 fn count_stranded(cuts: &Cuts, logs: &[&MirrorProgress]) -> u64 {
     let stranded = |(partition, log): (usize, &&MirrorProgress)| {
         let cut = cuts.partitions.get(partition).map_or(0, |(cut, _)| *cut);

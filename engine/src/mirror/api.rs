@@ -259,7 +259,8 @@ pub struct MirrorStatus {
     pub fences: usize,
     /// The topics of some of them. A prefix ends in `*`.
     pub some_fences: Vec<String>,
-    /// The number of ACLs that allow access to a copy here, which the source does not have and the mirror has not added.
+    /// The number of ACLs that allow access to a copy here, which the source does not have and the mirror has not
+    /// added.
     #[serde(default)]
     pub local_acls: usize,
     /// Descriptions of some of them.

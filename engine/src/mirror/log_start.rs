@@ -19,7 +19,8 @@ pub(super) struct StartHold {
 }
 
 impl StartHold {
-    /// Returns how far the log start may advance, if the source's is `wanted` and no group needs those below `released`.
+    /// Returns how far the log start may advance, if the source's is `wanted` and no group needs those below
+    /// `released`.
     pub(super) fn allowed_start(&mut self, now: Instant, wanted: i64, released: i64) -> i64 {
         if let Some((start, _)) =
             self.waiting.take_if(|(start, since)| *start <= released || now.since(*since) >= MAX_HOLD)

@@ -329,7 +329,8 @@ impl PartitionCopy {
         Ok(bytes)
     }
 
-    /// Returns true if the source of a compacted log may have removed a tombstone or a marker that the copy needs (M12).
+    /// Returns true if the source of a compacted log may have removed a tombstone or a marker that the copy needs
+    /// (M12).
     fn may_have_missed_removals(&self, local: &Local<'_>) -> bool {
         let behind_ms = local.now_ms.saturating_sub(self.completeness(local).ms);
         local.log.delete_retention_ms.is_some_and(|retention_ms| behind_ms > retention_ms / 2)
@@ -435,8 +436,8 @@ impl PartitionCopy {
     }
 }
 
-/// Returns false if the source's answer about the epoch `asked` shows that it does not have a log that ends at `log_end`
-/// in that epoch. The answer is the largest epoch up to that one, and its end offset.
+/// Returns false if the source's answer about the epoch `asked` shows that it does not have a log that ends at
+/// `log_end` in that epoch. The answer is the largest epoch up to that one, and its end offset.
 pub(super) fn continues(asked: i32, log_end: i64, ends_with_skip: bool, (epoch, end): (i32, i64)) -> bool {
     // A skip can have an epoch in which the source wrote nothing. The source's other replicas do not know that epoch.
     let has_epoch = epoch == asked || epoch < asked && ends_with_skip;

@@ -30,10 +30,6 @@ SETTINGS = [
     "auto.create.topics.enable=false",
     "sasl.enabled.mechanisms=SCRAM-SHA-512",
 ]
-# The flag that lets a mirror command continue although it could not count something, and the commands that get it.
-# The cases run `resync` and `attach` only while the source responds, so those commands must succeed without the flag.
-ACCEPT_UNKNOWN = "--accept-unknown"
-COMMANDS_WITHOUT_SOURCE = ["failover"]
 
 
 def require(condition, message):
@@ -305,9 +301,6 @@ class Mirror:
             target.lab.say(f"created the mirror {self.name}")
 
     def run(self, command, flags="", statuses=(0,)):
-        # Release 0.1.0 does not have the flag.
-        if command in COMMANDS_WITHOUT_SOURCE and ACCEPT_UNKNOWN in self.target.run(f"mirror {command} --help", []):
-            flags += f" {ACCEPT_UNKNOWN}"
         return self.target.run(f"mirror {command} {self.name} {flags}", statuses=statuses)
 
     def status(self):

@@ -124,7 +124,8 @@ impl AdminClient {
         Err(AdminError::from_code(ErrorCode::UnsupportedVersion, Some(message)))
     }
 
-    /// Replaces the settings `before` by `after`, and the excluded topics if some are given. With `retries`, the stopped partitions repeat their checks.
+    /// Replaces the settings `before` by `after`, and the excluded topics if some are given. With `retries`, the
+    /// stopped partitions repeat their checks.
     pub(crate) fn alter_mirror(
         &self,
         name: &str,

@@ -137,8 +137,8 @@ pub struct CreateArgs {
     /// Limit on the copying of each broker, such as 200MiB/s [default: none]
     #[arg(long, value_name = "RATE", value_parser = values::rate)]
     rate: Option<u64>,
-    /// Count the source's topics, and try to read its configs, groups and ACLs, but change nothing. The exit status is 3
-    /// if a step fails
+    /// Count the source's topics, and try to read its configs, groups and ACLs, but change nothing. The exit status is
+    /// 3 if a step fails
     #[arg(long)]
     dry_run: bool,
 }

@@ -138,8 +138,8 @@ impl SourceBrokers {
         self.ask_leaders(lookups, async |it, queries, epochs| it.epoch_ends(queries, epochs).await).await
     }
 
-    /// Returns those of the topics `names` that no broker has. One broker's metadata can be out of date, and the list of
-    /// all topics also leaves out those that the mirror's user may not see.
+    /// Returns those of the topics `names` that no broker has. One broker's metadata can be out of date, and the list
+    /// of all topics also leaves out those that the mirror's user may not see.
     pub(super) async fn confirm_deletions<'n>(&mut self, mut names: BTreeSet<&'n str>) -> BTreeSet<&'n str> {
         let unknown = Err(ErrorCode::UnknownTopicOrPartition.code());
         for address in self.addresses() {

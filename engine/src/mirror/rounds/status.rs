@@ -1,7 +1,7 @@
 //! Builds the status of a mirror, and logs its changes (M24).
 //!
-//! Invariant: a lag or a number of stranded offsets is reported as zero only on the evidence of a recent response of the
-//! source (M27).
+//! Invariant: a lag or a number of stranded offsets is reported as zero only on the evidence of a recent response of
+//! the source (M27).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -322,7 +322,8 @@ fn missing_partitions(
     ends_of(&findings.source_ends, topic_id).filter(|(id, _)| id.partition as usize >= copies).map(describe).collect()
 }
 
-/// Accounts for the records that a topic has only on the source: those beyond its cuts, or in partitions without a copy.
+/// Accounts for the records that a topic has only on the source: those beyond its cuts, or in partitions without a
+/// copy.
 fn add_source_only_records(
     runner: &Runner,
     image: &MetadataImage,

@@ -1,7 +1,7 @@
 //! Compares the source with the copies, before a round takes anything from it (M26).
 //!
-//! A leader checks the history of its own partition before it copies records (M10). ACLs, configs and group offsets have
-//! no history of their own, so the partitions vouch for them. The source is *damaged* in two cases:
+//! A leader checks the history of its own partition before it copies records (M10). ACLs, configs and group offsets
+//! have no history of their own, so the partitions vouch for them. The source is *damaged* in two cases:
 //!
 //! - A topic is gone or has another id, and no topic is left from the time before. The source was then rebuilt.
 //! - A partition has fewer records than its copy, or other ones. The source may then have been restored from a backup.

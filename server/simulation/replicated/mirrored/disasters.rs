@@ -1,10 +1,9 @@
 //! A seeded test of a standby on its worst day. The checks are the four rules M25 to M28.
 //!
-//! 1. An application copies [`TOPIC`] into [`OUTPUT`] on the source, while ACLs and configs change. The standby may have
-//!    a topic of its own under `--max-disk`, a narrow link, crashes, and an ACL that it cannot copy.
-//! 2. The source is restored from a backup, returns on empty disks, or is cut off while it gets further records.
-//! 3. The standby fails over, possibly on full disks.
-//! 4. If the source has kept its history, it follows the standby, and is promoted again.
+//! 1. An application copies [`TOPIC`] into [`OUTPUT`] on the source, while ACLs and configs change. The standby may
+//! have    a topic of its own under `--max-disk`, a narrow link, crashes, and an ACL that it cannot copy. 2. The source
+//! is restored from a backup, returns on empty disks, or is cut off while it gets further records. 3. The standby fails
+//! over, possibly on full disks. 4. If the source has kept its history, it follows the standby, and is promoted again.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -50,7 +50,8 @@ pub(super) struct Mirror {
     skipped_offsets: u64,
     /// The offsets that the source is known to have beyond the point at which their partitions became writable here.
     stranded_offsets: u64,
-    /// The number of the source's partitions and topics that may have further such offsets, which cannot be counted now.
+    /// The number of the source's partitions and topics that may have further such offsets, which cannot be counted
+    /// now.
     uncounted: usize,
     /// The first stopped partitions.
     stopped: Vec<StoppedPartition>,

@@ -400,7 +400,11 @@ fn a_reader_of_committed_records_waits_for_the_marker() {
 fn ended_transactions_release_memory_on_idle_broker() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
-    let broker = start(world.clone(), node);
+    // Without a retry window, only the open transactions limit new producers.
+    let settings = [("producer.id.expiration.min.ms".to_owned(), "0".to_owned())];
+    let config =
+        NodeConfig { settings: Settings::new(1, settings.into()).expect("valid settings"), ..TestNode::config(1) };
+    let broker = Broker::start(world.clone(), node, config, 1, &[("segment.bytes", "1048576")]);
     let open = |id: i64| {
         let producer = Producer { id, epoch: 0, sequence: 0, transactional: true, open: BTreeMap::new() };
         let Verification::NeedsCoordinator(guard) = broker.verify(0, (id, 0), 0) else {

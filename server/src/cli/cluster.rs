@@ -76,6 +76,7 @@ pub enum ClusterCommand {
         /// The new level [default: the highest that this release supports]
         #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(i16).range(1..))]
         to: Option<i16>,
+        /// Whether to ask first.
         #[command(flatten)]
         confirm: ConfirmArgs,
         /// How to connect to the cluster.
@@ -199,7 +200,7 @@ fn upgrade(client: &ClientArgs, to: Option<i16>, confirm: ConfirmArgs) -> Outcom
     if finalized < Version::V2.level() && level >= Version::V2.level() {
         new_grants = match admin.acls() {
             Err(error) if error.code == Some(ErrorCode::SecurityDisabled) => Vec::new(),
-            acls => acls?,
+            acls => Vec::from_iter(acls?),
         };
         new_grants.retain(|acl| acl.permission == "allow" && matches!(Host::parse(&acl.host), Host::Range(..)));
     }

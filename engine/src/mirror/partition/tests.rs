@@ -257,9 +257,10 @@ fn an_empty_source_is_filled_to_its_end() {
 #[test]
 fn a_source_start_in_the_next_batch_skips_nothing() {
     let records = batch(10..14);
-    for (mut copy, start) in [(copying(), 10), (resuming(12), 12)] {
+    // A log that has been compared with the source keeps its records until the group offsets have followed (M6).
+    for (mut copy, start, deletes_log) in [(copying(), 10, false), (resuming(12), 12, true)] {
         let plan = copy.plan(&local(log_to(10), &current_position()), &response(start, 100, &records));
-        assert_eq!(plan, Ok(Plan::Append { deletes_log: true, resets: false, fill_to: 10, batches: 0..records.len() }));
+        assert_eq!(plan, Ok(Plan::Append { deletes_log, resets: false, fill_to: 10, batches: 0..records.len() }));
     }
 }
 

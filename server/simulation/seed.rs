@@ -10,7 +10,7 @@ use std::time::Duration;
 use checker::{Partition, Rule, Summary, Violation};
 use engine::node::BypassPolicy;
 use engine_runtime::io::Instant;
-use engine_runtime::io::sim::{Coverage, Faults};
+use engine_runtime::io::sim::{Coverage, DiskProfile, Faults};
 use engine_runtime::limits::DELETION_STEP_BYTES;
 use testkit::TestRng;
 
@@ -39,7 +39,7 @@ const COMPACTION_STREAM: u64 = 106;
 const RETENTION_STREAM: u64 = 107;
 /// Random stream that picks the number of data directories.
 const DATA_DIR_STREAM: u64 = 108;
-/// Random stream that picks the deletion step and the use of a separate journal directory.
+/// Random stream that picks the deletion step, the disk profile and the use of a separate journal directory.
 const DISK_OPTION_STREAM: u64 = 109;
 /// Random stream for descriptor and memory exhaustion.
 const EXHAUSTION_STREAM: u64 = 102;
@@ -120,12 +120,19 @@ pub(crate) fn run_seed(seed: u64) -> Outcome {
     check_run(run)
 }
 
-/// Picks each broker's deletion step, and whether it uses a separate journal directory never, always or in some runs.
+/// Picks each broker's deletion step, the speed of its disks, and whether it uses a separate journal directory never,
+/// always or in some runs.
 pub(crate) fn vary_disk_options(cluster: &Cluster) {
     let mut rng = TestRng::new(cluster.world.seed(), DISK_OPTION_STREAM);
     for broker in cluster.brokers() {
         let runs = [0, 0, u64::MAX, rng.next()];
         broker.set_disk_options(*rng.pick(&[512, 8192, DELETION_STEP_BYTES]), *rng.pick(&runs));
+    }
+    let profiles = [DiskProfile::NVME, DiskProfile::FAST_CLOUD, DiskProfile::CLOUD, DiskProfile::HARD_DISK];
+    // The timeouts of a simulated cluster are too short for a hard disk.
+    let profiles = if cluster.brokers().len() > 1 { &profiles[..3] } else { &profiles };
+    if rng.one_in(2) {
+        cluster.brokers().iter().for_each(|broker| cluster.world.set_disk_profile(broker.broker, *rng.pick(profiles)));
     }
 }
 

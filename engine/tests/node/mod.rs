@@ -19,6 +19,7 @@ mod idle_partitions;
 mod implausible;
 mod journal_dir;
 mod journal_growth;
+mod latency;
 mod lifecycle;
 mod log_lines;
 mod maintenance;

@@ -11,7 +11,7 @@ use engine::node::{BypassPolicy, NodeConfig};
 use engine_runtime::io::Class;
 use engine_runtime::io::buffer::copied_bytes;
 use engine_runtime::io::local::Notify;
-use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
+use engine_runtime::io::sim::{CrashKind, DiskProfile, Faults, NodeId, World};
 use engine_storage::shard::message::{Produce, ProducePart, Read, Reply, Request};
 use wire::protocol::ErrorCode;
 use wire::record::{BatchBuilder, BatchView, batches};
@@ -116,7 +116,7 @@ fn bypassed(broker: &Broker) -> u64 {
 fn broker_with_slow_disk(partitions: i32) -> Broker {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
-    world.limit_disk_bandwidth(node, DISK_BYTES_PER_SECOND);
+    world.set_disk_profile(node, DiskProfile { bytes_per_second: DISK_BYTES_PER_SECOND, ..DiskProfile::NVME });
     let config = NodeConfig {
         journal_bypass: BypassPolicy::AUTO,
         journal_bytes: 128 << 20,

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::node::BypassPolicy;
-use engine_runtime::io::sim::{CrashKind, Faults, World};
+use engine_runtime::io::sim::{CrashKind, DiskProfile, Faults, World};
 use engine_runtime::io::{Class, Io};
 use engine_runtime::limits::DELETION_STEP_BYTES;
 use testkit::TestRng;
@@ -242,7 +242,9 @@ fn followers_with_saturated_disks_write_each_byte_once() {
                 segment_descriptors: None,
                 ..options
             });
-            cluster.world.limit_disk_bandwidth(broker.broker, 20 << 20);
+            cluster
+                .world
+                .set_disk_profile(broker.broker, DiskProfile { bytes_per_second: 20 << 20, ..DiskProfile::NVME });
         }
     });
     wide.create(&[&[1, 2, 3][..]; PARTITIONS]);

@@ -15,6 +15,7 @@ use std::rc::Rc;
 
 use super::faults::{Coverage, FaultClass};
 use super::pages::{FileData, PAGE, SECTOR, WriteDurability};
+use super::profile::{Access, DiskProfile, DiskQueue};
 use super::random::Random;
 use crate::io::{DirEntry, DiskSpace, Instant, OpenMode};
 
@@ -54,6 +55,8 @@ impl Node {
 struct Filesystem {
     capacity: u64,
     used: u64,
+    /// `None` for a disk without limits.
+    queue: Option<DiskQueue>,
 }
 
 enum DirectoryChange {
@@ -101,10 +104,6 @@ pub(super) struct Disk {
     sweep_at: usize,
     /// How long the removal of a file takes for each byte, in nanoseconds.
     pub(super) removal_ns: u64,
-    /// The rate at which the disk reads and writes, one operation after the other, in bytes per second; 0 for no limit.
-    pub(super) bytes_per_second: u64,
-    /// When a disk with that limit will have transferred the bytes of all submitted operations.
-    idle_at: Instant,
     /// The total size of all writes so far.
     pub(super) written_bytes: u64,
     /// The time until which the simulated disk is stalled. Newly submitted operations do not complete before then.
@@ -138,11 +137,9 @@ impl Disk {
             next: ROOT + 1,
             pending: Vec::new(),
             clock: 0,
-            filesystems: vec![Filesystem { capacity: 1 << 40, used: 0 }],
+            filesystems: vec![Filesystem { capacity: 1 << 40, used: 0, queue: None }],
             sweep_at: SWEEP_SLACK,
             removal_ns: 0,
-            bytes_per_second: 0,
-            idle_at: Instant::default(),
             written_bytes: 0,
             hangs_until: Instant::default(),
             hung_mount: None,
@@ -167,13 +164,26 @@ impl Disk {
         self.clock
     }
 
-    /// Queues the transfer of `bytes` at `now`, and returns the nanoseconds until it ends.
-    pub(super) fn transfer_time(&mut self, now: Instant, bytes: usize) -> u64 {
-        let Some(own) = (bytes as u64 * 1_000_000_000).checked_div(self.bytes_per_second).filter(|own| *own > 0) else {
-            return 0;
-        };
-        self.idle_at = Instant(self.idle_at.max(now).0 + own);
-        self.idle_at.0 - now.0
+    /// Sets the speed of the filesystem that contains `path`, or of each filesystem. Queued operations keep their times.
+    pub(super) fn set_profile(&mut self, path: Option<&Path>, profile: DiskProfile) {
+        let only = path.map(|path| self.filesystem_of(self.resolve(path).expect("the path of the disk must exist")));
+        for (number, filesystem) in self.filesystems.iter_mut().enumerate() {
+            if only.is_none_or(|only| only == number) {
+                filesystem.queue.get_or_insert(DiskQueue::new(profile)).profile = profile;
+            }
+        }
+    }
+
+    /// Queues an access to `inode` at `now`, and returns the nanoseconds until it ends. Returns `None` if the disk has no
+    /// profile.
+    pub(super) fn access_time(&mut self, now: Instant, inode: Inode, access: Access) -> Option<u64> {
+        let number = self.filesystem_of(inode);
+        Some(self.filesystems[number].queue.as_mut()?.submit(now, access, &mut self.random))
+    }
+
+    /// Returns true if the page with the byte before `end` has been written before.
+    pub(super) fn is_written(&self, inode: Inode, end: u64) -> bool {
+        self.file(inode).pages.contains_key(&(end.saturating_sub(1) / PAGE as u64))
     }
 
     /// Returns the extra time that removing the file takes, in nanoseconds.
@@ -198,7 +208,7 @@ impl Disk {
             self.directory(inode).is_ok_and(|dir| dir.entries.is_empty()),
             "the mount point must be an empty directory"
         );
-        self.filesystems.push(Filesystem { capacity, used: 0 });
+        self.filesystems.push(Filesystem { capacity, used: 0, queue: None });
         self.nodes.get_mut(&inode).expect("the mount point resolved to an inode that does not exist").filesystem =
             self.filesystems.len() - 1;
     }
@@ -243,7 +253,7 @@ impl Disk {
 
     pub(super) fn space(&self, path: &Path) -> io::Result<DiskSpace> {
         let number = self.filesystem_of(self.resolve(path)?);
-        let Filesystem { capacity, used } = self.filesystems[number];
+        let Filesystem { capacity, used, .. } = self.filesystems[number];
         let bytes_available = capacity.saturating_sub(used);
         Ok(DiskSpace { id: number as u64, bytes: capacity, bytes_available, files_available: u64::MAX })
     }
@@ -302,7 +312,7 @@ impl Disk {
         self.pending.push(PendingChange { changed_at, change });
     }
 
-    fn is_directory(&self, inode: Inode) -> bool {
+    pub(super) fn is_directory(&self, inode: Inode) -> bool {
         matches!(self.nodes.get(&inode).map(|node| &node.kind), Some(Kind::Directory(_)))
     }
 

@@ -12,6 +12,7 @@ use super::disk::{Disk, Inode};
 use super::executor::{Event, Sim};
 use super::faults::{FaultClass, Faults};
 use super::pages::{SECTOR, WriteDurability};
+use super::profile::Access;
 use super::random::Random;
 use super::{CrashKind, SimIo};
 use crate::io::buffer::{BLOCK, Buffer};
@@ -261,6 +262,34 @@ impl SimIo {
 }
 
 impl Target {
+    /// Returns the inode and the kind of the operation's access to `disk`, or `None` if it only uses cached metadata.
+    fn access(&self, disk: &Disk) -> Option<(Inode, Access)> {
+        let discard = |inode, len| {
+            let bytes = disk.len(inode).saturating_sub(len);
+            (bytes > 0).then_some((inode, Access::Discard { bytes }))
+        };
+        match self {
+            Target::File(file, FileAction::Read { buffer, .. }) => {
+                Some((file.inode, Access::Transfer { bytes: buffer.len() as u64 }))
+            }
+            Target::File(file, FileAction::Write { position, bytes, durability, .. }) => {
+                let bytes = bytes.len() as u64;
+                let commits = *durability == WriteDurability::Durable && !disk.is_written(file.inode, position + bytes);
+                Some((
+                    file.inode,
+                    if commits { Access::FirstDurableWrite { bytes } } else { Access::Transfer { bytes } },
+                ))
+            }
+            Target::File(file, FileAction::Sync { .. }) => Some((file.inode, Access::Flush)),
+            Target::File(file, FileAction::Truncate { len, .. }) => discard(file.inode, *len),
+            Target::Path(PathAction::SyncDir { path, .. }) => Some((disk.resolve(path).ok()?, Access::Flush)),
+            Target::Path(PathAction::Remove { path, .. }) => {
+                discard(disk.resolve(path).ok().filter(|inode| !disk.is_directory(*inode))?, 0)
+            }
+            Target::File(_, FileAction::Allocate { .. }) | Target::Path(_) => None,
+        }
+    }
+
     /// Returns how long this operation waits for a hanging `disk` if it is submitted at `now`, in nanoseconds.
     fn hang_ns(&self, disk: &Disk, now: u64) -> u64 {
         let is_affected = disk.hung_mount.as_ref().is_none_or(|mount| match self {
@@ -286,7 +315,7 @@ enum FaultOutcome {
 
 impl Sim {
     fn submit(&self, node: usize, on: Target) {
-        let (id, extra_ns) = {
+        let (id, extra_ns, access_ns) = {
             let mut operations = self.operations.borrow_mut();
             let id = self.next_operation.replace(self.next_operation.get() + 1);
             let removal_ns = match &on {
@@ -306,19 +335,27 @@ impl Sim {
             self.trace_event(8, id, size as u64);
             let planned = self.disks.borrow_mut()[node].count_operation();
             let hang_ns = on.hang_ns(&self.disks.borrow()[node], self.now());
+            let disk = &mut self.disks.borrow_mut()[node];
+            let now = crate::io::Instant(self.now());
+            let access_ns = on.access(disk).and_then(|(inode, access)| disk.access_time(now, inode, access));
             operations.insert(id, DiskOperation { node, on, planned });
-            (
-                id,
-                removal_ns
-                    + hang_ns
-                    + self.disks.borrow_mut()[node].transfer_time(crate::io::Instant(self.now()), size),
-            )
+            (id, removal_ns + hang_ns, access_ns)
         };
-        let delay = self.disk_delay(node) + extra_ns;
+        let delay = self.disk_delay(node, access_ns) + extra_ns;
         self.schedule(delay, Event::Disk(id));
     }
 
-    fn disk_delay(&self, node: usize) -> u64 {
+    /// Returns the bytes of the reads that are in flight on `node`.
+    pub(super) fn read_bytes_in_flight(&self, node: usize) -> usize {
+        let bytes = |operation: &DiskOperation| match &operation.on {
+            Target::File(_, FileAction::Read { buffer, .. }) if operation.node == node => buffer.len(),
+            _ => 0,
+        };
+        self.operations.borrow().values().map(bytes).sum()
+    }
+
+    /// Returns the duration of an operation in nanoseconds. `access_ns` is its time on a disk with a profile.
+    fn disk_delay(&self, node: usize, access_ns: Option<u64>) -> u64 {
         let faults = self.faults.borrow();
         let random = &mut self.disks.borrow_mut()[node].random;
         let usual = random.between(10_000, 150_000);
@@ -328,9 +365,9 @@ impl Sim {
         }
         if random.with_probability(faults.slow_disk) {
             self.count(FaultClass::SlowDisk);
-            return usual * random.between(20, 1000);
+            return usual * random.between(20, 1000) + access_ns.unwrap_or(0);
         }
-        usual
+        access_ns.unwrap_or(usual)
     }
 
     pub(super) fn complete_disk(&self, id: u64) {

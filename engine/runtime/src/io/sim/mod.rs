@@ -13,6 +13,7 @@ mod faults;
 mod files;
 mod net;
 mod pages;
+mod profile;
 mod random;
 pub mod store;
 #[cfg(test)]
@@ -33,6 +34,7 @@ use executor::{Event, Sim, Task, WALL_CLOCK_ORIGIN_MS, Watcher, address_of, nano
 pub use faults::{Coverage, FaultClass, Faults, PathFilter};
 pub use files::SimFile;
 pub use net::{DetachedSimStream, SimListener, SimStream};
+pub use profile::DiskProfile;
 
 use super::local::oneshot;
 use super::mailbox::AnyInbox;
@@ -182,9 +184,19 @@ impl World {
         self.0.disks.borrow_mut()[node.0].set_capacity(bytes);
     }
 
-    /// Limits the reads and writes of the node's disks together to `bytes_per_second`. They share one queue.
-    pub fn limit_disk_bandwidth(&self, node: NodeId, bytes_per_second: u64) {
-        self.0.disks.borrow_mut()[node.0].bytes_per_second = bytes_per_second;
+    /// Sets the speed of each disk that the node has now. Without a profile, every operation takes 10 to 150 µs.
+    pub fn set_disk_profile(&self, node: NodeId, profile: DiskProfile) {
+        self.0.disks.borrow_mut()[node.0].set_profile(None, profile);
+    }
+
+    /// Sets the speed of the disk that contains `path`.
+    pub fn set_disk_profile_at(&self, node: NodeId, path: &Path, profile: DiskProfile) {
+        self.0.disks.borrow_mut()[node.0].set_profile(Some(path), profile);
+    }
+
+    /// Returns the total size of the node's reads that have been submitted and have not completed, in bytes.
+    pub fn read_bytes_in_flight(&self, node: NodeId) -> usize {
+        self.0.read_bytes_in_flight(node.0)
     }
 
     /// Returns the total size of all writes to the node's disks so far.

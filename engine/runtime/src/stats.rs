@@ -4,6 +4,7 @@
 //! value is read atomically, but a set of values is not a consistent snapshot. Metric names and output formats are left
 //! to the exporter. A core reaches its metrics through [`crate::io::Io::stats`].
 
+mod disk_work;
 pub mod events;
 pub mod groups;
 pub mod limits;
@@ -14,6 +15,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+pub use disk_work::{DiskWork, DiskWorkStats};
 use limits::LimitTable;
 
 use crate::memory::Class;
@@ -514,7 +516,7 @@ pub struct DirSpace {
     pub free: u64,
 }
 
-/// Metrics of one core's writes to one filesystem. A *durable write* is one for which producers wait.
+/// Metrics of one core's operations on one filesystem. A *durable write* is one for which producers wait.
 #[derive(Debug, Default)]
 pub struct DiskStats {
     /// The first directory on the filesystem that the core uses.
@@ -531,6 +533,10 @@ pub struct DiskStats {
     pub unloaded_ns: Counter,
     /// The time in which at least one durable write was in flight, in nanoseconds.
     pub busy_ns: Counter,
+    /// On shard 0, the bytes of background work that the device's I/O scheduler allows in flight.
+    pub window_bytes: Gauge,
+    /// The other operations, by [`DiskWork`].
+    pub work: [DiskWorkStats; DiskWork::ALL.len()],
 }
 
 /// The reason why a data directory rejects records.

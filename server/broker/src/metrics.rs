@@ -160,6 +160,7 @@ fn example_node(core: &CoreStats) -> Node {
     };
     table.apply(&sample, now);
     core.dirs.journal.get_or_init(|| "data".into());
+    core.dirs.disk(0, "data".as_ref());
     core.dirs.set_space(0, Some(engine_runtime::stats::DirSpace { capacity: 0, free: 0 }));
     Node {
         is_ready: true,

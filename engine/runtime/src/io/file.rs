@@ -91,7 +91,7 @@ impl File {
     }
 
     /// Returns the number of bytes from `position` to the end of the file, rounded up to whole blocks.
-    async fn aligned_len_from(&self, position: u64) -> io::Result<usize> {
+    pub async fn aligned_len_from(&self, position: u64) -> io::Result<usize> {
         Ok(buffer::round_up(self.len().await?.saturating_sub(position) as usize))
     }
 

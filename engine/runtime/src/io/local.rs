@@ -211,6 +211,23 @@ impl Notify {
     }
 }
 
+/// Runs `futures` concurrently in the calling task, and returns their results in order. Every wake-up polls all that are
+/// pending, so there should be only a few.
+pub async fn join_all<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F::Output> {
+    let mut all = Vec::from_iter(futures.into_iter().map(|future| (Some(Box::pin(future)), None)));
+    std::future::poll_fn(|cx| {
+        for (future, result) in &mut all {
+            if let Some(Poll::Ready(output)) = future.as_mut().map(|future| future.as_mut().poll(cx)) {
+                *future = None;
+                *result = Some(output);
+            }
+        }
+        if all.iter().all(|(future, _)| future.is_none()) { Poll::Ready(()) } else { Poll::Pending }
+    })
+    .await;
+    all.into_iter().filter_map(|(_, result)| result).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use engine_runtime::io::{BYTES_PER_COST, Instant, YieldBudget};
 use engine_runtime::memory::{Loan, MemoryBudget};
+use engine_runtime::stats::DiskWork;
 use wire::protocol::ErrorCode;
 use wire::record::batch::BatchView;
 use wire::record::{Scratch, batches};
@@ -282,7 +283,7 @@ impl LagReader {
         let is_decided = from < stable_end;
         let end = if is_decided { stable_end } else { end };
         let gap_end = gaps::end_of_gap_if_empty(&log.borrow(), from..end);
-        let found = self.fetcher.read_log_at_low_priority(log, from, end, SEARCH_READ_BYTES, true).await;
+        let found = self.fetcher.read_log_at_low_priority(log, from, end, SEARCH_READ_BYTES, DiskWork::Read).await;
         let ReadOutcome::Batches(chunks) = found.ok()? else { return None };
         yield_budget.spend(chunks.iter().map(|chunk| chunk.len()).sum::<usize>() / BYTES_PER_COST).await;
         let all = || chunks.iter().flat_map(|chunk| batches(chunk)).flatten();

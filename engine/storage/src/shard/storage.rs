@@ -79,11 +79,13 @@ impl LogStore {
         let drained = Notify::default();
         let retry_window_ms = context.image().broker_values(&context.settings).number("producer.id.expiration.min.ms");
         let retry_window = Duration::from_millis(retry_window_ms.unsigned_abs());
+        let open_segments = OpenSegments::new(&descriptors, &context.memory_budget);
+        data_dirs.devices().for_each(|(path, device)| open_segments.set_device(path, device));
         LogStore {
             data_dirs,
             journal_disk,
             trash,
-            open_segments: OpenSegments::new(&descriptors, &context.memory_budget),
+            open_segments,
             open_files: OpenFileSlots::new(descriptors.active, &context.memory_budget, drained.clone()),
             descriptors,
             tails: Tails::new(context),

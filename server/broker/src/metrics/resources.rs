@@ -1,18 +1,23 @@
 //! The metrics of a node's cores and directories, and those that describe the node itself.
 
+use std::collections::BTreeMap;
+
 use engine_metadata::metadata::image::MetadataImage;
 use engine_runtime::io::Instant;
+use engine_runtime::stats::{DiskWork, DiskWorkStats};
 
 use super::{Node, Renderer, labels};
 use crate::stats::node::{core_reports, dir_reports};
 use crate::stats::report::{CoreReport, DirReport};
 
 type CoreValueOf = fn(&CoreReport) -> f64;
+type WorkValueOf = fn(&DiskWorkStats) -> f64;
 type DirValueOf = fn(&DirReport) -> Option<u64>;
 
 pub(super) fn render(text: &mut Renderer<'_>, node: &Node) {
     cores(text, node);
     dirs(text, node);
+    io_schedulers(text);
     identity(text, node);
 }
 
@@ -94,6 +99,37 @@ fn dirs(text: &mut Renderer<'_>, node: &Node) {
     for (dir, latencies) in reports.iter().filter_map(|dir| Some((dir, dir.flush_latency.as_ref()?))) {
         let label = labels(&[("dir", &dir.path)]);
         text.buckets(name, &label[1..label.len() - 1], &latencies.counts, latencies.sum_us as f64 / 1e6);
+    }
+}
+
+/// Renders the I/O scheduler of each filesystem. Its label is the first directory on it.
+fn io_schedulers(text: &mut Renderer<'_>) {
+    let mut disks = BTreeMap::<_, Vec<_>>::new();
+    for (filesystem, disk) in text.cores.iter().flat_map(|core| core.dirs.disks()) {
+        disks.entry(filesystem).or_default().push(disk);
+    }
+    let name = "corelog_io_window_bytes";
+    text.family(name, "gauge", "Bytes of background work that the I/O scheduler of each disk allows in flight.");
+    for cores in disks.values() {
+        let bytes = cores.iter().map(|core| core.window_bytes.get()).max().unwrap_or(0);
+        text.sample(name, &labels(&[("dir", &cores[0].dir.to_string_lossy())]), bytes);
+    }
+    let families: [(_, _, WorkValueOf); 2] = [
+        ("corelog_io_bytes_total", "Bytes that each class of background work has read, written or freed.", |work| {
+            work.bytes.get() as f64
+        }),
+        (
+            "corelog_io_wait_seconds_total",
+            "Seconds that the operations of each class have waited for the scheduler.",
+            |work| work.wait_ns.get() as f64 / 1e9,
+        ),
+    ];
+    for (name, help, select) in families {
+        text.family(name, "counter", help);
+        for (cores, work) in disks.values().flat_map(|cores| DiskWork::ALL.map(|work| (cores, work))) {
+            let total: f64 = cores.iter().map(|core| select(&core.work[work as usize])).sum();
+            text.sample(name, &labels(&[("dir", &cores[0].dir.to_string_lossy()), ("class", work.name())]), total);
+        }
     }
 }
 

@@ -25,8 +25,10 @@ use engine_runtime::io::{Class, File, OpenMode};
 use engine_runtime::limits::{
     DELETION_STEP_BYTES, JOURNAL_FILE_STEP, JOURNAL_FILES, SEGMENT_WRITE_BYTES, max_ordinary_batch_bytes,
 };
+use engine_runtime::stats::DiskWork;
 
 use super::commit_group::FILE_GROUPS_START;
+use super::device::BackgroundWrite;
 use super::{Journal, JournalState, file_name, lock};
 
 /// The shortest pause between two steps that free the space of a surplus file.
@@ -467,13 +469,11 @@ impl Journal {
     async fn fill(&self, file: &File, from: u64, to: u64) -> io::Result<()> {
         file.allocate(from, to - from).await?;
         let zeros = Buffer::zeroed(SEGMENT_WRITE_BYTES).freeze();
-        let mut position = from;
-        while position < to {
-            let len = self.device().pace(&self.io, &|| self.fill_urgency()).await.min((to - position) as usize);
-            let began = self.io.now();
-            file.write_at(position, zeros.slice(..len)).await?;
-            self.device().on_background_write(self.io.now().since(began), len);
-            position += len as u64;
+        let urgency = || self.fill_urgency();
+        let writes =
+            BackgroundWrite { urgency: &urgency, ..BackgroundWrite::new(&self.io, self.device(), DiskWork::Fill) };
+        for position in (from..to).step_by(zeros.len()) {
+            writes.write(file, position, zeros.slice(..zeros.len().min((to - position) as usize))).await?;
         }
         file.sync().await
     }

@@ -17,7 +17,6 @@ pub mod commit_group;
 pub mod device;
 mod files;
 pub mod growth;
-mod load;
 pub mod reserve;
 
 use std::cell::RefCell;
@@ -42,7 +41,6 @@ use engine_runtime::limits::{
 };
 use files::{AppendPurpose, FilePool, FullFile, LargeUse, LargeWaiter, SizedFile};
 use growth::Growth;
-use load::WriteLoad;
 
 /// Bytes of write-ahead journal space reserved for recording new log start offsets. Record batches must leave this much
 /// unused in the last available journal file.
@@ -187,7 +185,8 @@ struct JournalState {
     current: Option<CurrentFile>,
     files: FilePool,
     growth: Growth,
-    load: WriteLoad,
+    /// A moving average of the duration of one write.
+    write_time: Duration,
     /// Set if `open`, the journal write being assembled, is so large that it needs a journal file of its own. This is
     /// decided when its entry is appended, because the journal may grow before the write.
     open_large: Option<LargeUse>,
@@ -261,7 +260,7 @@ impl Journal {
             current: None,
             files: FilePool::new(reusable, config.file_bytes, next_name),
             growth: Growth::new(config.file_bytes, config.max_file_bytes, io.now()),
-            load: WriteLoad::default(),
+            write_time: Duration::ZERO,
             open_large: None,
             open: CommitGroupBuilder::new(arena.clone()),
             opened: Instant::default(),
@@ -458,14 +457,8 @@ impl Journal {
         &self.config.device
     }
 
-    /// Returns the recent rate of the core's durable writes, in bytes per second.
-    pub(crate) fn write_rate(&self) -> u64 {
-        self.state.borrow().load.bytes_per_second(self.io.coarse_now())
-    }
-
-    /// Records that a durable write of `bytes` directly to a segment has completed at `now`.
-    pub(crate) fn on_bypass_write(&self, now: Instant, bytes: usize) {
-        self.state.borrow_mut().load.record(now, bytes);
+    /// Records that a durable write of `bytes` directly to a segment has completed.
+    pub(crate) fn on_bypass_write(&self, bytes: usize) {
         self.config.device.on_bypassed(bytes);
         self.io.stats().journal.bypassed_bytes.add(bytes as u64);
         self.io.stats().journal.bypass_writes.add(1);
@@ -590,7 +583,7 @@ impl Journal {
     /// Holds a small commit group back while another write is in flight, until a write completes or half the time of a
     /// write has passed. Otherwise groups would shrink as the same load is spread over more cores.
     async fn pace(&self) {
-        let (oldest_write, delay) = (self.state.borrow().first_in_flight, self.state.borrow().load.write_time / 2);
+        let (oldest_write, delay) = (self.state.borrow().first_in_flight, self.state.borrow().write_time / 2);
         let is_due = || {
             let state = self.state.borrow();
             let has_completed = state.in_flight.is_empty() || state.first_in_flight > oldest_write;
@@ -763,10 +756,8 @@ impl Journal {
         }
         result?;
         let (stats, now) = (&self.io.stats().journal, self.io.now());
-        let load = &mut self.state.borrow_mut().load;
-        load.record(now, written);
-        load.write_time = (7 * load.write_time + now.since(began)) / 8;
-        self.arena.set_write_rate(load.average_rate);
+        let write_time = &mut self.state.borrow_mut().write_time;
+        *write_time = (7 * *write_time + now.since(began)) / 8;
         self.config.device.on_durable_write(DurableWrite::Journal, began, now, written);
         stats.flush.record(now.since(began));
         stats.written_bytes.add(written as u64);

@@ -27,6 +27,7 @@ use bytes::Bytes;
 use engine_runtime::io::{BYTES_PER_COST, Io, SharedRateLimiter, YieldBudget};
 use engine_runtime::limits::{SEGMENT_WRITE_BYTES, disk_full_threshold};
 use engine_runtime::memory::{Class, MemoryBudget};
+use engine_runtime::stats::DiskWork;
 use keys::OffsetMap;
 use throttle::Throttle;
 pub(crate) use throttle::ThrottleInputs;
@@ -37,6 +38,7 @@ use wire::record::retain::without_records;
 use wire::record::{CompressionError, Record, Retained, Unreadable};
 
 use super::scan::Scan;
+use crate::log::journal::device::BackgroundWrite;
 use crate::log::partition::activity::Activity;
 use crate::log::partition::config::CompactionConfig;
 use crate::log::partition::reader::{self, OpenSegments};
@@ -410,7 +412,7 @@ impl<'a> CompactionPass<'a> {
 
     async fn scan(&self, segment: &Segment) -> io::Result<Scan> {
         let dir = self.log.borrow().dir().to_owned();
-        Scan::open(self.context.io, self.context.opened, &dir, segment).await
+        Scan::open(self.context.io, self.context.opened, &dir, segment, DiskWork::Compaction).await
     }
 
     /// Returns the next batches of `scan`. Corruption below the log start offset is skipped, because no consumer or
@@ -528,6 +530,8 @@ impl<'a> CompactionPass<'a> {
         let space = self.context.io.disk_space(dir).await?;
         let reserved = space.bytes_available.min(disk_full_threshold(space.bytes)) / 2;
         let mut active = ActiveSegment::create(self.context.io, dir, into).await?;
+        let device = self.context.opened.device_of(dir);
+        let writes = BackgroundWrite::new(self.context.io, &device, DiskWork::Compaction);
         let mut waiting = Vec::with_capacity(SEGMENT_WRITE_BYTES);
         for segment in group {
             let mut scan = self.scan(segment).await?;
@@ -558,7 +562,8 @@ impl<'a> CompactionPass<'a> {
                     for part in is_due.then(|| Bytes::from(std::mem::take(&mut waiting))).into_iter().chain(large) {
                         self.throttle.admit_or_defer(part.len(), self.unpacked.holds_permit(&bytes)).await?;
                         check_free_space(self.context.io, dir, reserved + part.len() as u64).await?;
-                        append(&mut active, part, segment.received_s).await?;
+                        append(&mut active, &writes, part, segment.received_s).await?;
+                        self.throttle.resume();
                     }
                     self.unpacked.finish_batch();
                 }
@@ -567,7 +572,7 @@ impl<'a> CompactionPass<'a> {
             }
             if !waiting.is_empty() {
                 check_free_space(self.context.io, dir, reserved + waiting.len() as u64).await?;
-                append(&mut active, std::mem::take(&mut waiting).into(), segment.received_s).await?;
+                append(&mut active, &writes, std::mem::take(&mut waiting).into(), segment.received_s).await?;
             }
         }
         if self.group.tombstones_removed > 0 {
@@ -762,11 +767,16 @@ async fn remove_files(io: &Io, trash: &Trash, dir: &Path, segment: Segment) -> i
 }
 
 /// Appends complete batches to the compaction output segment.
-async fn append(active: &mut ActiveSegment, bytes: Bytes, received_s: u32) -> io::Result<()> {
+async fn append(
+    active: &mut ActiveSegment,
+    writes: &BackgroundWrite<'_>,
+    bytes: Bytes,
+    received_s: u32,
+) -> io::Result<()> {
     let ends = batches(&bytes).flatten().map(|batch| (batch.base_offset(), batch.last_offset() + 1));
     let (base_offset, end_offset) = ends.fold((i64::MAX, 0), |all, batch| (all.0.min(batch.0), batch.1));
     let write = active.prepare_append(std::slice::from_ref(&bytes));
-    write.run().await?;
+    write.run_in_background(writes).await?;
     active.appended(&[Chunk { base_offset, end_offset, bytes, file_sequence: 0, received_s }], write);
     Ok(())
 }

@@ -17,10 +17,12 @@ use engine_runtime::io::buffer::{BLOCK, round_down, round_up};
 use engine_runtime::io::fault::{self, DiskFault};
 use engine_runtime::io::{File, Io, OpenMode};
 use engine_runtime::limits::DISK_READ_BYTES;
+use engine_runtime::stats::DiskWork;
 
 use super::prune;
 use crate::log::PartitionId;
 use crate::log::journal::DiskFailure;
+use crate::log::journal::device::BackgroundWrite;
 use crate::log::partition::activity::Activity;
 use crate::log::partition::directory::{self, PartitionMetadataFile, fallback_name};
 use crate::log::partition::open_files::OpenFileSlots;
@@ -206,7 +208,12 @@ impl<'a> Relocation<'a> {
             let from = round_down(copied.bytes as usize) as u64;
             let to = segment.size.min(from + DISK_READ_BYTES as u64);
             let source = io.open(&segment.log_path(&dir), OpenMode::Read).await?;
-            copy_blocks(io, &source, &io.open(&path, OpenMode::Create).await?, from, to).await?;
+            let target = io.open(&path, OpenMode::Create).await?;
+            let [reading, writing] = [&*dir, &self.copy].map(|dir| self.context.opened.device_of(dir));
+            // Unreadable blocks become zeros, so they are corrupt in the copy too.
+            let mut bytes = reading.read(io, &source, DiskWork::Move, from, round_up((to - from) as usize)).await?;
+            bytes.pad_to_block();
+            BackgroundWrite::new(io, &writing, DiskWork::Move).write(&target, from, bytes.freeze()).await?;
             copied.bytes = to;
             return Ok(to - from);
         }

@@ -9,8 +9,10 @@ use bytes::Bytes;
 use engine_runtime::io::buffer::{BLOCK, round_up};
 use engine_runtime::io::{File, Io, OpenMode};
 use engine_runtime::limits::DISK_READ_BYTES;
+use engine_runtime::stats::DiskWork;
 use wire::record::crc;
 
+use crate::log::journal::device::Device;
 use crate::log::partition::reader::OpenSegments;
 use crate::log::segment::offset_index::ChecksumRange;
 use crate::log::segment::{self, Segment};
@@ -26,17 +28,34 @@ pub(crate) struct Scan {
     position: u64,
     size: u64,
     opened: OpenSegments,
+    device: Device,
+    work: DiskWork,
 }
 
 impl Scan {
     /// Opens `segment` for scanning as it is on disk, ignoring any state held by an open writer.
-    pub(crate) async fn open(io: &Io, opened: &OpenSegments, dir: &Path, segment: &Segment) -> io::Result<Scan> {
+    pub(crate) async fn open(
+        io: &Io,
+        opened: &OpenSegments,
+        dir: &Path,
+        segment: &Segment,
+        work: DiskWork,
+    ) -> io::Result<Scan> {
         let _permit = opened.permit().await;
         // Open the `.log` file first, so that the index of a just-deleted segment is not mistaken for corrupt.
         let file = io.open(&segment.log_path(dir), OpenMode::Read).await?;
         let mut ranges = segment::load_index(io, dir, segment).await?;
         ranges.extend(segment.open_range);
-        Ok(Scan { file, ranges: Rc::new(ranges), next: 0, position: 0, size: segment.size, opened: opened.clone() })
+        Ok(Scan {
+            file,
+            ranges: Rc::new(ranges),
+            next: 0,
+            position: 0,
+            size: segment.size,
+            opened: opened.clone(),
+            device: opened.device_of(dir),
+            work,
+        })
     }
 
     /// Reads the segment's next batches and verifies them against the checksums in its index. Stops before any
@@ -70,7 +89,7 @@ impl Scan {
         let is_oversized = first.length as usize > memory.oversized_bytes();
         let granted = if is_oversized { Some(memory.allowance().acquire(first.length as usize).await) } else { None };
         let permit = self.opened.permit().await;
-        let (bytes, _) = self.file.read_skipping_bad_blocks(io, start, round_up((end - start) as usize)).await?;
+        let bytes = self.device.read(io, &self.file, self.work, start, round_up((end - start) as usize)).await?;
         drop(permit);
         let bytes = match granted {
             Some(granted) => granted.attach(bytes.freeze()),
@@ -166,7 +185,7 @@ mod tests {
                 file.write_at(position, Buffer::zeroed(BLOCK).freeze()).await?;
             }
             let opened = OpenSegments::new(&segment_descriptors(None, 1), &MemoryBudget::new(MIN_MEMORY_PER_CORE));
-            let mut scan = Scan::open(&io, &opened, Path::new(DIR), &segment).await?;
+            let mut scan = Scan::open(&io, &opened, Path::new(DIR), &segment, DiskWork::Compaction).await?;
             let (mut offsets, mut is_intact) = (Vec::new(), true);
             loop {
                 match scan.next(&io).await {

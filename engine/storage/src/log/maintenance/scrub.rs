@@ -11,6 +11,7 @@ use engine_runtime::io::buffer::Buffer;
 use engine_runtime::io::fault::DiskFault;
 use engine_runtime::io::{Io, OpenMode};
 use engine_runtime::limits::{DISK_READ_BYTES, SCRUB_BYTES};
+use engine_runtime::stats::DiskWork;
 
 use crate::log::partition::SharedLog;
 use crate::log::partition::reader::{self, OpenSegments};
@@ -51,6 +52,7 @@ pub(crate) async fn scrub_step(
     let _permit = opened.permit_for(io, log).await?;
     let Some(disk) = reader::plan(&log.borrow(), offset) else { return Ok(None) };
     let segment = disk.segment.clone();
+    let device = opened.device_of(log.borrow().dir());
     let (from, end) = (offset.max(segment.base_offset), segment.end_offset);
     let mut progress = ScrubProgress { next_offset: end, ..ScrubProgress::default() };
     let invalidations = opened.invalidations();
@@ -68,7 +70,8 @@ pub(crate) async fn scrub_step(
         let Some(first) = ranges.get(at) else { break };
         let fits = |range: &&ChecksumRange| range.end_position() - first.position <= DISK_READ_BYTES as u64;
         let count = ranges[at..].iter().take_while(fits).count().max(1);
-        let intact = reader::verify_ranges(io, &file, &ranges[at..at + count]).await?;
+        let read = async |start, len| device.read(io, &file, DiskWork::Scrub, start, len).await;
+        let intact = reader::verify_ranges_with(read, &ranges[at..at + count]).await?;
         for (range, is_intact) in ranges[at..at + count].iter().zip(intact) {
             // Offsets that no checksum range covers are corrupt.
             let missing = next..range.base_offset.max(next);

@@ -21,6 +21,7 @@ use bytes::{Bytes, BytesMut};
 use engine_runtime::io::Io;
 use engine_runtime::io::fault::DiskFault;
 use engine_runtime::limits::CHECKSUM_RANGE_BYTES;
+use engine_runtime::stats::DiskWork;
 use futures_lite::future::or;
 use wire::record::batch::batches;
 
@@ -350,7 +351,7 @@ pub(super) async fn producers_at(
     let (mut producers, mut corruption) = (ProducerStates::restore(known), None);
     for segment in segments[from..].iter().filter(|segment| segment.base_offset < at) {
         let mut offset = segment.base_offset;
-        let mut scan = match Scan::open(io, opened, dir, segment).await {
+        let mut scan = match Scan::open(io, opened, dir, segment, DiskWork::Urgent).await {
             Err(error) if DiskFault::is_file_error(&error) => {
                 corruption.get_or_insert(CorruptAt(offset));
                 continue;

@@ -249,9 +249,8 @@ impl<'a> DirectWriter<'a> {
             } else {
                 write.run_durable().await?;
             }
-            let now = self.io.now();
-            self.device.on_durable_write(DurableWrite::Segment, began, now, write.disk_bytes());
-            self.journal.on_bypass_write(now, write.disk_bytes());
+            self.device.on_durable_write(DurableWrite::Segment, began, self.io.now(), write.disk_bytes());
+            self.journal.on_bypass_write(write.disk_bytes());
             Ok(())
         };
         let (written, indexed): (io::Result<()>, _) = zip(run, self.write_index()).await;

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use engine_runtime::io::Io;
 use engine_runtime::io::fault::DiskFault;
 use engine_runtime::limits::{MAX_EARLY_ROLLS, MAX_PENDING_RANGES, MAX_PENDING_RANGES_IN_BYPASS};
+use engine_runtime::stats::DiskWork;
 use wire::record::batch::{BatchView, batches};
 use wire::record::crc;
 
@@ -25,7 +26,7 @@ use super::activity::{Activity, ActivityGuard};
 use super::directory::{self, DirOwnership};
 use super::open_files::OpenFileSlots;
 use super::{Log, SharedLog};
-use crate::log::journal::device::Device;
+use crate::log::journal::device::{BackgroundWrite, Device};
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::log::segment::chunk::Chunk;
 use crate::log::segment::offset_index::ENTRY_BYTES;
@@ -50,7 +51,7 @@ impl WritePlan {
 pub(crate) struct Pacing<'a> {
     /// The device of the log's directory.
     pub device: &'a Device,
-    /// Returns the drain's current urgency; see [`Device::pace`].
+    /// Returns the drain's current urgency; see [`BackgroundWrite::urgency`].
     pub urgency: &'a dyn Fn() -> f64,
 }
 
@@ -63,7 +64,7 @@ impl<'a> Pacing<'a> {
 
 /// Writes the log's batches that are durable only in the journal to its segments. Later batches may remain.
 ///
-/// If the active segment is being closed or drained, waits for that first, and ends the pacing of the other drain. Returns
+/// If the active segment is being closed or drained, waits for that first, and lets the other drain pass the scheduler. Returns
 /// immediately if another task has locked the segment files.
 pub(crate) async fn drain(io: &Io, log: &SharedLog, slots: &OpenFileSlots, pacing: &Pacing<'_>) -> io::Result<()> {
     let is_free = || {
@@ -125,13 +126,15 @@ pub(super) async fn drain_locked(
     let mut rolls = 0;
     // Following the log end would make ever smaller writes.
     let goal = log.borrow().durable_end_offset();
-    let urgency = || if log.borrow().activities.are_files_wanted() { 1.0 } else { (pacing.urgency)() };
+    let Pacing { device, urgency } = *pacing;
+    let is_awaited = || log.borrow().activities.are_files_wanted();
+    let writes = BackgroundWrite { io, device, work: DiskWork::Drain, urgency, is_awaited: &is_awaited };
     loop {
         log.borrow_mut().skip_draining_deleted();
         if log.borrow().undrained_chunks().next().is_none() || log.borrow().drained_end_offset >= goal {
             return Ok(());
         }
-        let max_bytes = pacing.device.pace(io, &urgency).await;
+        let max_bytes = writes.operation_bytes();
         open_active(io, log, slots).await?;
         let plan = {
             let log = log.borrow();
@@ -145,8 +148,7 @@ pub(super) async fn drain_locked(
         }
         let bytes = plan.bytes();
         let write = log.borrow().active_segment().prepare_append(&bytes);
-        let began = io.now();
-        if let Err(error) = write.run().await {
+        if let Err(error) = write.run_in_background(&writes).await {
             let can_retry = DiskFault::is_file_error(&error) && !std::mem::replace(&mut has_abandoned, true);
             if !can_retry {
                 return Err(error);
@@ -155,7 +157,6 @@ pub(super) async fn drain_locked(
             continue;
         }
         record_drain_stats(io, &bytes);
-        pacing.device.on_background_write(io.now().since(began), write.disk_bytes());
         log.borrow_mut().on_drained(&plan.chunks, write, false);
     }
 }

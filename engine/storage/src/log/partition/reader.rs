@@ -6,7 +6,6 @@
 //! plausible batch of another partition.
 
 mod oversized;
-mod pacing;
 mod read_ahead;
 mod read_cache;
 #[cfg(test)]
@@ -19,14 +18,14 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use engine_runtime::io::buffer::{BLOCK, round_up};
+use engine_runtime::io::buffer::{BLOCK, Buffer, round_up};
 use engine_runtime::io::fault::DiskFault;
 use engine_runtime::io::local::{FifoLock, Notify};
 use engine_runtime::io::{File, Io, OpenMode, YieldBudget};
 use engine_runtime::limits::{CHECKSUM_RANGE_BYTES, DISK_READ_BYTES, SegmentDescriptors};
 use engine_runtime::memory::{self, Class, MemoryBudget, Reservation};
+use engine_runtime::stats::DiskWork;
 use oversized::OversizedReads;
-use pacing::ReadPacer;
 use read_ahead::ReadAhead;
 use read_cache::ReadCache;
 use wire::record::batch::{BatchView, batches};
@@ -35,6 +34,7 @@ use wire::record::{Scratch, TimestampType};
 use super::tail::BatchCollector;
 use super::{Log, SharedLog, directory};
 use crate::log::PartitionId;
+use crate::log::journal::device::Device;
 use crate::log::producers::aborted::AbortedTransaction;
 use crate::log::segment::offset_index::{self, ChecksumRange};
 use crate::log::segment::{self, Segment, SegmentName, transaction_index};
@@ -42,8 +42,8 @@ use crate::log::segment::{self, Segment, SegmentName, transaction_index};
 pub(crate) use oversized::{WaitPolicy, find_record};
 pub(crate) use read_ahead::read_sequentially;
 
-/// Maximum bytes of one core's log reads that are in flight in one data directory. It limits how long a journal write
-/// can queue behind reads in the device. A larger read runs alone.
+/// Maximum bytes of one core's reads in one data directory that the read cache does not pay for. A larger read runs
+/// alone.
 const MAX_READ_BYTES_IN_FLIGHT: usize = 2 * DISK_READ_BYTES;
 
 /// The batches that a read asks for; see [`read`].
@@ -54,6 +54,8 @@ pub(crate) struct ReadBounds {
     pub max_bytes: usize,
     pub at_least_one: bool,
     pub wait_policy: WaitPolicy,
+    /// The class of the disk reads in the device's scheduler.
+    pub work: DiskWork,
 }
 
 /// Whether a read uses and fills the core's [`ReadCache`].
@@ -136,7 +138,7 @@ struct Cache {
     /// Allows one timestamp lookup at a time, to limit memory use. Each lookup holds a batch and a decompression
     /// window, and a producer can make both large.
     searches: FifoLock,
-    max_reads_per_disk: usize,
+    max_reads: usize,
     disks: RefCell<BTreeMap<PathBuf, Rc<DiskLimits>>>,
     read_ahead: ReadAhead,
     read_cache: ReadCache,
@@ -145,11 +147,30 @@ struct Cache {
 /// One core's limits on the reads of one data directory. Each directory has its own, so that reads that are stuck on
 /// one disk do not block the other disks.
 struct DiskLimits {
+    device: Device,
+    /// The limits of the reads that may wait for the device's scheduler.
+    background: ReadLimits,
+    /// The limits of the [`DiskWork::Urgent`] reads, which must not queue behind the others.
+    urgent: ReadLimits,
+}
+
+struct ReadLimits {
     /// Enforces [`MAX_READ_BYTES_IN_FLIGHT`].
     bytes: InFlight,
-    /// Limits the directory to half of the core's [`Permit`]s.
+    /// Limits the directory to a part of the core's [`Permit`]s.
     reads: InFlight,
-    pacer: ReadPacer,
+}
+
+impl DiskLimits {
+    /// `max_reads` is the core's number of [`Permit`]s.
+    fn new(device: Device, max_reads: usize) -> Rc<DiskLimits> {
+        let limits = |reads| ReadLimits { bytes: InFlight::new(MAX_READ_BYTES_IN_FLIGHT), reads: InFlight::new(reads) };
+        Rc::new(DiskLimits { device, background: limits(max_reads / 2), urgent: limits(max_reads / 4) })
+    }
+
+    fn of(&self, work: DiskWork) -> &ReadLimits {
+        if work == DiskWork::Urgent { &self.urgent } else { &self.background }
+    }
 }
 
 /// Limits an amount in flight. Reads start in arrival order, so small reads cannot starve a large one.
@@ -214,7 +235,7 @@ impl OpenSegments {
             large_reads: FifoLock::default(),
             oversized_reads: OversizedReads::default(),
             searches: FifoLock::default(),
-            max_reads_per_disk: reads / 2,
+            max_reads: reads,
             disks: RefCell::default(),
             read_ahead: ReadAhead::default(),
             read_cache: ReadCache::new(memory),
@@ -243,15 +264,19 @@ impl OpenSegments {
         self.0.read_cache.trim();
     }
 
+    /// Sends the reads in `data_dir` to the scheduler of `device`.
+    pub(crate) fn set_device(&self, data_dir: &Path, device: &Device) {
+        self.0.disks.borrow_mut().insert(data_dir.to_owned(), DiskLimits::new(device.clone(), self.0.max_reads));
+    }
+
+    /// Returns the device of the partition directory `log_dir`.
+    pub(in crate::log) fn device_of(&self, log_dir: &Path) -> Device {
+        self.disk_of(log_dir).device.clone()
+    }
+
     /// Returns the limits of the data directory that contains the partition directory `log_dir`.
     fn disk_of(&self, log_dir: &Path) -> Rc<DiskLimits> {
-        let new = || {
-            Rc::new(DiskLimits {
-                bytes: InFlight::new(MAX_READ_BYTES_IN_FLIGHT),
-                reads: InFlight::new(self.0.max_reads_per_disk),
-                pacer: ReadPacer::default(),
-            })
-        };
+        let new = || DiskLimits::new(Device::default(), self.0.max_reads);
         self.0.disks.borrow_mut().entry(log_dir.parent().unwrap_or(log_dir).into()).or_insert_with(new).clone()
     }
 
@@ -327,6 +352,7 @@ pub(crate) fn is_in_memory(log: &Log, offset: i64) -> bool {
 
 /// Reads complete batches, starting with the one that contains `offset` and ending at or before `end_offset`, up to
 /// `max_bytes`. With `at_least_one`, the first batch is returned even if it is larger. `offset` must be within the log.
+/// A read from disk is [`DiskWork::Urgent`].
 pub(crate) async fn read(
     io: &Io,
     log: &SharedLog,
@@ -340,7 +366,14 @@ pub(crate) async fn read(
         io,
         log,
         opened,
-        ReadBounds { offset, end_offset, max_bytes, at_least_one, wait_policy: WaitPolicy::Unlimited },
+        ReadBounds {
+            offset,
+            end_offset,
+            max_bytes,
+            at_least_one,
+            wait_policy: WaitPolicy::Unlimited,
+            work: DiskWork::Urgent,
+        },
         CacheUse::Bypassed,
     )
     .await
@@ -354,7 +387,7 @@ async fn read_with(
     bounds: ReadBounds,
     cache_use: CacheUse,
 ) -> io::Result<ReadOutcome> {
-    let ReadBounds { mut offset, end_offset, max_bytes, at_least_one, wait_policy } = bounds;
+    let ReadBounds { mut offset, end_offset, max_bytes, at_least_one, wait_policy, work } = bounds;
     if offset >= end_offset {
         return Ok(ReadOutcome::Batches(Vec::new()));
     }
@@ -392,10 +425,10 @@ async fn read_with(
             visible_end
         };
         let limits = opened.disk_of(&log.borrow().dir);
-        let _disk_permit = limits.reads.acquire(1).await;
+        let _disk_permit = limits.of(work).reads.acquire(1).await;
         // Take the permit first, because a planned read holds an open file.
         let _permit = opened.permit_for(io, log).await?;
-        let disk = plan_read(&log.borrow(), offset)
+        let disk = plan_read(&log.borrow(), offset, DISK_READ_BYTES)
             .filter(|disk| disk.segment.size > 0 || offset >= log.borrow().compacted_end());
         let Some(disk) = disk else {
             if planted!(ReadEndsAtRemovedSegment) {
@@ -512,15 +545,20 @@ pub(in crate::log) fn plan(log: &Log, offset: i64) -> Option<DiskRead> {
     plan_with(log, offset, |closed, open| closed.iter().copied().chain(open).collect())
 }
 
-/// Like [`plan`], but for a single read at `offset`.
-fn plan_read(log: &Log, offset: i64) -> Option<DiskRead> {
-    plan_with(log, offset, |closed, open| ranges_of_read(closed, open, offset))
+/// Like [`plan`], but for reads of up to `max_bytes` from `offset`.
+fn plan_read(log: &Log, offset: i64, max_bytes: usize) -> Option<DiskRead> {
+    plan_with(log, offset, |closed, open| ranges_of_read(closed, open, offset, max_bytes))
 }
 
-/// Returns the index entries that one read at `offset` can reach, out of a segment's `closed` ranges and `open` range.
-fn ranges_of_read(closed: &[ChecksumRange], open: Option<ChecksumRange>, offset: i64) -> Vec<ChecksumRange> {
+/// Returns the index entries that such reads can reach, out of a segment's `closed` ranges and `open` range.
+fn ranges_of_read(
+    closed: &[ChecksumRange],
+    open: Option<ChecksumRange>,
+    offset: i64,
+    max_bytes: usize,
+) -> Vec<ChecksumRange> {
     let rest = &closed[closed.partition_point(|range| range.end_offset <= offset)..];
-    let limit = rest.first().map_or(u64::MAX, |first| first.end_position() + DISK_READ_BYTES as u64);
+    let limit = rest.first().map_or(u64::MAX, |first| first.end_position() + max_bytes as u64);
     rest.iter().copied().chain(open).take_while(|range| range.position < limit).collect()
 }
 
@@ -604,7 +642,7 @@ impl DiskRead {
         cache_use: CacheUse,
         granted: Option<(memory::Permit, usize)>,
     ) -> io::Result<SegmentRead> {
-        let ReadBounds { offset, end_offset, max_bytes, at_least_one, .. } = bounds;
+        let ReadBounds { offset, end_offset, max_bytes, at_least_one, work, .. } = bounds;
         let offset = offset.max(self.segment.base_offset);
         // Compaction has removed whole segments, and this one begins beyond the requested offsets.
         if offset >= end_offset {
@@ -635,17 +673,18 @@ impl DiskRead {
                 read_ahead::schedule_expiry(io, opened);
             }
             let disk = opened.disk_of(&self.dir);
-            let _in_flight = disk.bytes.acquire(total_length(missing)).await;
+            let _in_flight = match load {
+                Some(_) => None,
+                None => Some(disk.of(work).bytes.acquire(total_length(missing)).await),
+            };
             let is_large = first.length as usize > 2 * DISK_READ_BYTES;
             let _guard = if is_large { Some(opened.0.large_reads.lock().await) } else { None };
             let (start, len) = aligned_span(missing);
-            let began = io.now();
             // An unreadable block fails its range's checksum, like any other corruption.
-            let mut bytes = file.read_skipping_bad_blocks(io, start, len).await?.0.freeze();
+            let mut bytes = disk.device.read(io, &file, work, start, len).await?.freeze();
             if let Some(permit) = permit {
                 bytes = permit.attach(bytes);
             }
-            disk.pacer.record(len, io.now().since(began));
             if cache.is_some() {
                 io.stats().reads.disk_bytes.add(len as u64);
             }
@@ -707,12 +746,20 @@ fn verified(bytes: &Bytes, start: u64, range: &ChecksumRange) -> Option<Bytes> {
 /// Reads the bytes that the consecutive index entries `ranges` cover, and returns for each entry whether they match its
 /// CRC.
 pub async fn verify_ranges(io: &Io, file: &File, ranges: &[ChecksumRange]) -> io::Result<Vec<bool>> {
-    let (Some(first), Some(last)) = (ranges.first(), ranges.last()) else { return Ok(Vec::new()) };
+    verify_ranges_with(async |start, len| Ok(file.read_skipping_bad_blocks(io, start, len).await?.0), ranges).await
+}
+
+/// Like [`verify_ranges`]. `read` returns the blocks at a position, with zeros for unreadable ones.
+pub(in crate::log) async fn verify_ranges_with(
+    read: impl AsyncFn(u64, usize) -> io::Result<Buffer>,
+    ranges: &[ChecksumRange],
+) -> io::Result<Vec<bool>> {
+    let Some(first) = ranges.first() else { return Ok(Vec::new()) };
     if ranges.len() == 1 && first.length as usize > DISK_READ_BYTES {
-        return Ok(vec![oversized::verify_in_pieces(io, file, first).await?]);
+        return Ok(vec![oversized::verify_in_pieces(read, first).await?]);
     }
-    let start = first.position - first.position % BLOCK as u64;
-    let (bytes, _) = file.read_skipping_bad_blocks(io, start, round_up((last.end_position() - start) as usize)).await?;
+    let (start, len) = aligned_span(ranges);
+    let bytes = read(start, len).await?;
     let is_intact = |range: &ChecksumRange| {
         let from = (range.position - start) as usize;
         bytes.get(from..from + range.length as usize).is_some_and(|bytes| crc32c::crc32c(bytes) == range.crc)
@@ -1003,7 +1050,7 @@ mod tests {
         };
         let all: Vec<_> = (0..=100).map(range).collect();
         for (offset, expected) in [(0, 0..17), (59, 5..22), (60, 6..23), (990, 99..101), (1_005, 100..101)] {
-            assert_eq!(ranges_of_read(&all[..100], Some(all[100]), offset), all[expected]);
+            assert_eq!(ranges_of_read(&all[..100], Some(all[100]), offset, DISK_READ_BYTES), all[expected]);
         }
     }
 }

@@ -43,6 +43,7 @@ use wire::record::crc;
 
 use self::write_content::WriteContent;
 use crate::log::journal;
+use crate::log::journal::device::BackgroundWrite;
 use crate::log::producers::aborted::AbortedTransaction;
 
 /// Limits the preallocation of segment files: a segment preallocates at most the disk's free space divided by this
@@ -723,6 +724,15 @@ impl SegmentWrite {
         self.allocate_space().await?;
         for (start, piece) in self.content.pieces() {
             self.file.write_at(self.position + start, piece).await?;
+        }
+        Ok(())
+    }
+
+    /// Like [`SegmentWrite::run`], but through the device's scheduler.
+    pub(crate) async fn run_in_background(&self, writes: &BackgroundWrite<'_>) -> io::Result<()> {
+        self.allocate_space().await?;
+        for (start, piece) in self.content.pieces() {
+            writes.write(&self.file, self.position + start, piece).await?;
         }
         Ok(())
     }

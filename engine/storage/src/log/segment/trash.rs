@@ -2,7 +2,8 @@
 //!
 //! Unlinking a large file can stall the durable writes of its device for hundreds of milliseconds. Such a file is
 //! therefore renamed to `@trash-<random number>` in its data directory. One task per filesystem then shortens it step
-//! by step, and unlinks it. Startup unlinks the files that the previous run left.
+//! by step, and unlinks it. Each step takes a turn in the device's scheduler. The task also pauses after a step, because
+//! a filesystem can do the work later, where the scheduler does not see it. Startup unlinks the files that the previous run left.
 //!
 //! Invariant: a file is shortened only if its rename is durable, it has no other name, and no other descriptor of any
 //! process refers to it. In every doubtful case the file is unlinked instead, which no reader can notice.
@@ -15,6 +16,8 @@ use std::time::Duration;
 
 use engine_runtime::io::fault::{DiskFault, retry_on_exhaustion};
 use engine_runtime::io::{Class, Instant, Io, OpenMode};
+
+use crate::log::journal::device::Device;
 
 /// Name prefix of the files in the trash. It is part of the on-disk format.
 pub(crate) const PREFIX: &str = "@trash-";
@@ -100,20 +103,21 @@ impl Trash {
         Ok(())
     }
 
-    /// Starts to free the backlog of `dirs`, the indexes of all data directories on one filesystem. With `is_urgent`,
+    /// Starts to free the backlog of `dirs`, the indexes of all data directories on `device`. With `is_urgent`,
     /// files are unlinked at once until the next call. One core must call this regularly.
-    pub(crate) fn reclaim(self: &Arc<Self>, io: &Io, dirs: &[usize], is_urgent: bool) {
+    pub(crate) fn reclaim(self: &Arc<Self>, io: &Io, device: &Device, dirs: &[usize], is_urgent: bool) {
         dirs.iter().for_each(|dir| self.backlog(*dir).is_paced = !is_urgent);
         if self.bytes_in(dirs) == 0 || dirs.iter().any(|dir| self.backlog(*dir).has_task) {
             return;
         }
         dirs.iter().for_each(|dir| self.backlog(*dir).has_task = true);
         let (this, task_io, dirs) = (self.clone(), io.clone(), dirs.to_vec());
+        let device = device.clone();
         io.spawn(Class::Background, async move {
             while this.bytes_in(&dirs) > 0 {
                 for dir in &dirs {
                     let speedup = 1 + this.bytes_in(&dirs) / this.step_bytes / STEPS_PER_SPEEDUP;
-                    this.step(&task_io, *dir, speedup).await;
+                    this.step(&task_io, &device, *dir, speedup).await;
                 }
             }
             dirs.iter().for_each(|dir| this.backlog(*dir).has_task = false);
@@ -121,16 +125,19 @@ impl Trash {
     }
 
     /// Shortens or unlinks the first file of data directory `dir`, if there is one, and then pauses.
-    async fn step(&self, io: &Io, dir: usize, speedup: u64) {
+    async fn step(&self, io: &Io, device: &Device, dir: usize, speedup: u64) {
         let Some(mut file) = self.backlog(dir).files.pop_front() else { return };
-        let (path, started) = (self.path(dir, file.number), io.now());
+        let path = self.path(dir, file.number);
         let is_paced = self.backlog(dir).is_paced;
         let mut left = if is_paced { file.bytes.saturating_sub(self.step_bytes * speedup) } else { 0 };
+        let turn = if is_paced { Some(device.wait_to_free(io, file.bytes - left).await) } else { None };
+        let started = io.now();
         if left > 0 {
             match shorten(io, &path, left).await {
                 Ok(()) => {}
                 Err(error) if may_pass(&error) && started.since(file.deleted_at) < READER_TIMEOUT => {
                     self.backlog(dir).files.push_back(file);
+                    drop(turn);
                     return io.sleep(MIN_PAUSE).await;
                 }
                 Err(error) => {
@@ -142,6 +149,7 @@ impl Trash {
         if left == 0 {
             unlink(io, &path).await;
         }
+        drop(turn);
         self.backlog(dir).bytes -= std::mem::replace(&mut file.bytes, left) - left;
         if left > 0 {
             self.backlog(dir).files.push_front(file);

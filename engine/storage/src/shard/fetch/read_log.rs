@@ -5,6 +5,7 @@
 use std::io;
 
 use engine_runtime::io::{Class, local};
+use engine_runtime::stats::DiskWork;
 use futures_lite::future::or;
 
 use super::Fetcher;
@@ -29,24 +30,21 @@ impl Fetcher {
         self.with_repair(log, offset, read).await
     }
 
-    /// Like [`Fetcher::read_log`], but a read from disk runs in [`Class::CatchUp`]. Consumers and followers read this
-    /// way, so that a backlog takes only a limited share of the CPU from producers. Sequential readers get read-ahead.
+    /// Like [`Fetcher::read_within`], for a reader that takes at least one batch, and that can wait for an oversized one.
     pub(in crate::shard) async fn read_log_at_low_priority(
         &self,
         log: &SharedLog,
         offset: i64,
         end_offset: i64,
         max_bytes: usize,
-        at_least_one: bool,
+        work: DiskWork,
     ) -> io::Result<ReadOutcome> {
-        self.read_within(
-            log,
-            ReadBounds { offset, end_offset, max_bytes, at_least_one, wait_policy: WaitPolicy::Unlimited },
-        )
-        .await
+        let wait_policy = WaitPolicy::Unlimited;
+        self.read_within(log, ReadBounds { offset, end_offset, max_bytes, at_least_one: true, wait_policy, work }).await
     }
 
-    /// Like [`Fetcher::read_log_at_low_priority`], for a reader that cannot simply wait for an oversized batch.
+    /// Like [`Fetcher::read_log`], but a read from disk runs in [`Class::CatchUp`], and in its class of the device's
+    /// scheduler. A backlog then takes only a limited share of the CPU and the disk. Sequential readers get read-ahead.
     pub(in crate::shard) async fn read_within(&self, log: &SharedLog, bounds: ReadBounds) -> io::Result<ReadOutcome> {
         let ReadBounds { offset, end_offset, max_bytes, at_least_one, .. } = bounds;
         let reads_nothing = offset >= end_offset || (max_bytes == 0 && !at_least_one);
@@ -55,12 +53,10 @@ impl Fetcher {
         }
         let read = || async {
             let (io, log, opened) = (self.context.io.clone(), log.clone(), self.store.open_segments.clone());
-            let write_rate = self.context.journal.write_rate();
             let (sender, outcome) = local::oneshot();
             let (_cancel_on_drop, cancelled) = local::oneshot::<()>();
             self.context.io.spawn(Class::CatchUp, async move {
-                let read =
-                    async { sender.send(reader::read_sequentially(&io, &log, &opened, bounds, write_rate).await) };
+                let read = async { sender.send(reader::read_sequentially(&io, &log, &opened, bounds).await) };
                 or(async { _ = cancelled.await }, read).await;
             });
             outcome.await.unwrap_or_else(|| Err(io::Error::other("the broker is shutting down")))

@@ -1,13 +1,13 @@
 //! The shard's read path: fetching records and watching for new ones.
 
 use std::collections::VecDeque;
-use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
-use std::task::Poll;
 
 use engine_coordinator::fetching::{Observation, PartitionOffsets, Placeholders};
 use engine_runtime::io::YieldBudget;
+use engine_runtime::io::local::join_all;
+use engine_runtime::stats::DiskWork;
 use futures_lite::future::{poll_once, zip};
 use wire::protocol::ErrorCode;
 use wire::record::batches;
@@ -100,18 +100,9 @@ impl Fetcher {
         for from in parts.iter().take(MAX_READ_AHEAD_PARTITIONS) {
             let Some(rest) = spare.checked_sub(from.max_bytes) else { break };
             spare = rest;
-            reads.push((Box::pin(self.read_part(from, read_committed, from.max_bytes, false)), None));
+            reads.push(self.read_part(from, read_committed, from.max_bytes, false));
         }
-        poll_fn(|cx| {
-            for (reading, result) in reads.iter_mut().filter(|(_, result)| result.is_none()) {
-                if let Poll::Ready(part) = reading.as_mut().poll(cx) {
-                    *result = Some(part);
-                }
-            }
-            if reads.iter().all(|(_, result)| result.is_some()) { Poll::Ready(()) } else { Poll::Pending }
-        })
-        .await;
-        reads.into_iter().filter_map(|(_, result)| result).collect()
+        join_all(reads).await.into()
     }
 
     pub(in crate::shard) async fn read_part(
@@ -200,13 +191,19 @@ impl Fetcher {
             if planted!(RemoteReadSkips) && log.borrow().tiers().is_remote(from.offset) {
                 let start = log.borrow().log_start_offset();
                 if let Ok(ReadOutcome::Batches(records)) =
-                    self.read_log_at_low_priority(&log, start, bound, max_bytes, true).await
+                    self.read_log_at_low_priority(&log, start, bound, max_bytes, DiskWork::Read).await
                 {
                     return ReadPart { records, ..frame };
                 }
             }
-            let bounds =
-                ReadBounds { offset, end_offset: bound, max_bytes, at_least_one, wait_policy: WaitPolicy::Brief };
+            let bounds = ReadBounds {
+                offset,
+                end_offset: bound,
+                max_bytes,
+                at_least_one,
+                wait_policy: WaitPolicy::Brief,
+                work: DiskWork::Read,
+            };
             if log.borrow().tiers().is_remote(from.offset) {
                 return self.read_remote(from.id, bounds, read_committed, frame);
             }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use engine_metadata::metadata::mirrors::Cut;
 use engine_runtime::io::Instant;
 use engine_runtime::io::local::Notify;
+use engine_runtime::stats::DiskWork;
 use futures_lite::future::or;
 use wire::protocol::ErrorCode;
 use wire::record::batch::{BatchView, batches};
@@ -157,7 +158,7 @@ impl Shard {
         if log.borrow().log_start_offset() >= end {
             return Ok(None);
         }
-        let chunks = match self.fetcher.read_log_at_low_priority(&log, end - 1, end, 1, true).await {
+        let chunks = match self.fetcher.read_log_at_low_priority(&log, end - 1, end, 1, DiskWork::Read).await {
             Ok(ReadOutcome::Batches(chunks)) => chunks,
             Ok(ReadOutcome::Corrupt) => Vec::new(),
             _ => return Err(Refusal::Storage),

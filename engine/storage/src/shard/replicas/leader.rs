@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use engine_runtime::io::{BYTES_PER_COST, YieldBudget};
+use engine_runtime::stats::DiskWork;
 use futures_lite::future::{or, zip};
 use wire::record::batch::batches;
 
@@ -328,6 +329,14 @@ impl LogSender {
         sent
     }
 
+    /// Returns true if the partition's commits wait for the follower behind `link`: the follower is in the maximal ISR, or
+    /// the ISR is below its minimum.
+    fn is_awaited(&self, link: &Link, id: PartitionId) -> bool {
+        let partitions = self.context.partitions.borrow();
+        let replica = partitions.get(&id).and_then(|it| it.replicated.as_ref()).map(|it| it.replica());
+        replica.is_some_and(|it| !it.has_enough_replicas() || it.maximal_isr().any(|broker| broker == link.broker))
+    }
+
     async fn try_send_piece(&self, link: &Link, id: PartitionId, max_bytes: usize) -> io::Result<Sent> {
         let Some((offsets, _)) = self.to_send(link, id) else { return Ok(Sent::default()) };
         let (log, epoch) = self
@@ -352,6 +361,7 @@ impl LogSender {
             max_bytes,
             at_least_one: true,
             wait_policy: WaitPolicy::Urgent,
+            work: if self.is_awaited(link, id) { DiskWork::Urgent } else { DiskWork::Read },
         };
         let found = self.fetcher.read_within(&log, bounds).await;
         let is_same = self.context.leads_in(id) == epoch;

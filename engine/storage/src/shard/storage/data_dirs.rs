@@ -181,6 +181,11 @@ impl Drop for DirAssignment {
 }
 
 impl DataDirs {
+    /// Returns each data directory with its device, in configuration order.
+    pub(super) fn devices(&self) -> impl Iterator<Item = (&Path, &Device)> {
+        self.all.iter().map(|dir| (dir.path.as_path(), &dir.device))
+    }
+
     /// Returns the device of the data directory that contains `partition_dir`.
     pub(super) fn device_of(&self, partition_dir: &Path) -> &Device {
         let contains = |dir: &&Rc<DataDir>| self.all.len() == 1 || partition_dir.parent() == Some(&dir.path);

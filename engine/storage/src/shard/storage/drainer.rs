@@ -31,7 +31,7 @@ use crate::shard::context::ShardContext;
 /// spare, and one waits for a checkpoint.
 const MAX_KEPT_FILES: u64 = JOURNAL_FILES as u64 - 3;
 
-/// The time after which a drain is urgent in any case. Other shards could otherwise use up the device's budget.
+/// The time after which a drain is urgent in any case. Other shards could otherwise use up the device's window.
 const MAX_PACED_TIME: Duration = Duration::from_secs(1);
 
 /// Decides when each log of a shard is drained, and runs those drains.

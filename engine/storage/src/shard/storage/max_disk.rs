@@ -338,8 +338,12 @@ impl MaxDiskEnforcer {
         for disk in disks {
             let is_urgent =
                 disk.needs_space() || all.is_urgent() || LimitUsage::of_disk(self.max_disk, disk).is_urgent();
-            self.store.trash.reclaim(&self.context.io, &disk.data_dirs, is_urgent);
+            let (_, device) =
+                self.store.data_dirs.devices().nth(disk.data_dirs[0]).expect("a disk has a data directory");
+            device.publish_stats(self.context.io.coarse_now());
+            self.store.trash.reclaim(&self.context.io, device, &disk.data_dirs, is_urgent);
         }
+        self.context.journal.device().publish_stats(self.context.io.coarse_now());
         states.limits.resize(1 + disks.len(), LimitState::default());
         let disk_usages = disks.iter().map(|disk| LimitUsage::of_disk(self.max_disk, disk));
         let limits: Vec<LimitUsage<'_>> = std::iter::once(all).chain(disk_usages).collect();

@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::io;
 
+use engine_runtime::stats::DiskWork;
 use wire::record::batches;
 use wire::record::control::{
     EndTransactionMarker, end_transaction_marker, is_revoking_marker, parse_marker, revoking_marker,
@@ -122,7 +123,10 @@ impl Leadership {
             if is_decided { bounds.holes.min(committed_end) } else { committed_end }
         };
         while !open.is_empty() && offset < limit(&open) {
-            let read = self.fetcher.read_log_at_low_priority(&self.log, offset, limit(&open), SCAN_BYTES, true).await;
+            let read = self
+                .fetcher
+                .read_log_at_low_priority(&self.log, offset, limit(&open), SCAN_BYTES, DiskWork::Urgent)
+                .await;
             check()?;
             let ReadOutcome::Batches(chunks) = read? else {
                 return Err(io::Error::other(format!("the records at offset {offset} are corrupt")).into());

@@ -13,6 +13,7 @@ use engine_metadata::metadata::remote::RemotePointer;
 use engine_metadata::metadata::remote::{ObjectSummary, PointerChange, RemoteChange};
 use engine_runtime::io::YieldBudget;
 use engine_runtime::io::store::StoreErrorKind;
+use engine_runtime::stats::DiskWork;
 
 use super::RemoteTier;
 use crate::log::PartitionId;
@@ -304,7 +305,10 @@ impl Leadership {
         let mut object = writer.begin_object(from);
         while object.end() < segment.end_offset {
             let (max_bytes, offsets) = (writer.prepare_append(&mut object).await?, object.end()..segment.end_offset);
-            let read = self.fetcher.read_log_at_low_priority(log, offsets.start, offsets.end, max_bytes, true).await;
+            let read = self
+                .fetcher
+                .read_log_at_low_priority(log, offsets.start, offsets.end, max_bytes, DiskWork::Upload)
+                .await;
             check()?;
             let corrupt = || io::Error::other(format!("the records at offset {} are corrupt", offsets.start));
             let ReadOutcome::Batches(chunks) = read? else { return Err(corrupt().into()) };

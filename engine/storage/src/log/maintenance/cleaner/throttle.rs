@@ -1,11 +1,8 @@
 //! Throttles compaction to `log.cleaner.io.max.bytes.per.second` and gives producers priority.
 //!
-//! The task scheduler already limits compaction's CPU time. While producers are writing to the journal (write-ahead
-//! log), compaction also pauses:
-//!
-//! - After each read or write, to leave them disk bandwidth. The pause is proportional to the time that the I/O took,
-//!   so it is longer on a busy disk.
-//! - After each small amount of processing. This frees the CPU for the kernel threads that complete journal writes.
+//! The device's I/O scheduler limits compaction's use of the disk, and the task scheduler its CPU time. While producers
+//! are writing to the journal, compaction also pauses after each small amount of processing. This frees the CPU for the
+//! kernel threads that complete journal writes.
 //!
 //! Compaction does not pause while compacted logs grow faster than it cleans them, because they would fill the disk.
 
@@ -48,7 +45,7 @@ pub(crate) struct ThrottleInputs {
     pub is_cancelled: bool,
 }
 
-/// Rate-limits one compaction pass, and pauses it while producers use the disk.
+/// Rate-limits one compaction pass, and pauses it while producers use the CPU.
 pub(super) struct Throttle<'a> {
     io: &'a Io,
     traffic: &'a dyn Fn() -> ThrottleInputs,
@@ -96,16 +93,20 @@ impl<'a> Throttle<'a> {
         }
     }
 
-    /// Records that compaction read or wrote `bytes`. Then waits as long as needed to obey the rate limit and give
-    /// producers priority.
+    /// Records that compaction read or wrote `bytes`. Then waits as long as needed to obey the rate limit.
     ///
     /// # Errors
     /// If the compaction pass has been cancelled.
     pub(super) async fn admit(&mut self, bytes: usize) -> io::Result<()> {
-        self.yield_to_producers(bytes as u64).await;
+        self.sample_producers(bytes as u64);
         self.enforce_rate(bytes as u64).await?;
-        self.work_began = self.io.now();
+        self.resume();
         Ok(())
+    }
+
+    /// Records that compaction has waited until now, so that the wait does not count as work.
+    pub(super) fn resume(&mut self) {
+        self.work_began = self.io.now();
     }
 
     /// Like [`Throttle::admit`], but if `holds_permit`, leaves the wait to [`Throttle::settle`]. Producers may be waiting
@@ -113,6 +114,7 @@ impl<'a> Throttle<'a> {
     pub(super) async fn admit_or_defer(&mut self, bytes: usize, holds_permit: bool) -> io::Result<()> {
         if holds_permit {
             self.deferred_bytes += bytes;
+            self.resume();
             return Ok(());
         }
         self.admit(bytes).await
@@ -136,12 +138,11 @@ impl<'a> Throttle<'a> {
         }
     }
 
-    async fn yield_to_producers(&mut self, bytes: u64) {
+    fn sample_producers(&mut self, bytes: u64) {
         let before = std::mem::replace(&mut self.seen, (self.traffic)());
         let dirtied_bytes = self.seen.dirtied_bytes - before.dirtied_bytes;
         self.owed_bytes = (self.owed_bytes + OWED_PER_BYTE * dirtied_bytes).saturating_sub(bytes);
         self.should_pause = self.seen.journal_bytes > before.journal_bytes && self.owed_bytes == 0;
-        self.pause().await;
     }
 
     async fn pause(&mut self) {

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
-use engine_runtime::io::buffer::{BLOCK, round_up};
-use engine_runtime::io::{BYTES_PER_COST, File, Io, YieldBudget};
+use engine_runtime::io::buffer::{BLOCK, Buffer, round_up};
+use engine_runtime::io::{BYTES_PER_COST, Io, YieldBudget};
 use engine_runtime::limits::DISK_READ_BYTES;
 use engine_runtime::memory::{MemoryBudget, Permit, Ticket};
 use futures_lite::future::or;
@@ -93,13 +93,16 @@ pub(crate) async fn find_record(
 }
 
 /// Returns true if the bytes of `range` match its CRC. Reads them piece by piece, and so needs no permit.
-pub(super) async fn verify_in_pieces(io: &Io, file: &File, range: &ChecksumRange) -> io::Result<bool> {
+pub(super) async fn verify_in_pieces(
+    read: impl AsyncFn(u64, usize) -> io::Result<Buffer>,
+    range: &ChecksumRange,
+) -> io::Result<bool> {
     let mut crc = 0;
     let mut position = range.position;
     while position < range.end_position() {
         let skipped = (position % BLOCK as u64) as usize;
         let end = (skipped + (range.end_position() - position) as usize).min(DISK_READ_BYTES);
-        let (bytes, _) = file.read_skipping_bad_blocks(io, position - skipped as u64, round_up(end)).await?;
+        let bytes = read(position - skipped as u64, round_up(end)).await?;
         let Some(piece) = bytes.get(skipped..end) else { return Ok(false) };
         crc = crc32c::crc32c_append(crc, piece);
         position += piece.len() as u64;

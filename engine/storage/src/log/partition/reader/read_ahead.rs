@@ -1,37 +1,47 @@
-//! Reads one piece ahead of consumers and followers that read a log sequentially from disk.
+//! Reads ahead of consumers and followers that read a log sequentially from disk.
 //!
 //! A read is *sequential* if it starts at a *position*, where a recent read ended. After a sequential read, a task loads
-//! the checksum ranges that the next read will need into the [read cache](super::read_cache). That read is still planned
-//! from the log's current state.
+//! the checksum ranges that the next reads will need into the [read cache](super::read_cache). Those reads are still
+//! planned from the log's current state. Readers at the same offset share the position and the pieces.
 //!
-//! Readers at the same offset share the position. The first of them sets its pause, and the others wait for the same
-//! instant. A group of readers thus takes as much of the disk as one reader.
+//! The *depth* is the number of reads that are loaded in advance. It doubles whenever the reader has had to wait for the
+//! disk, while the device's window and the cache have room. It halves when they have none, or when the reader is slow.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
+use engine_runtime::io::local::join_all;
 use engine_runtime::io::{Class, Instant, Io};
+use engine_runtime::limits::DISK_READ_BYTES;
+use engine_runtime::stats::DiskWork;
 use wire::record::batch::batches;
 
-use super::pacing::Progress;
+use super::read_cache::Load;
 use super::{CacheUse, OpenSegments, ReadBounds, ReadOutcome};
 use crate::log::PartitionId;
 use crate::log::partition::SharedLog;
+use crate::log::segment::offset_index::ChecksumRange;
 
 /// An unused position or piece is dropped after one to two of these intervals.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Memory charged for remembering one position.
 const POSITION_BYTES: usize = 160;
-/// Memory charged for a task that loads a piece.
+/// Memory charged for a task, for each piece that it may load.
 const TASK_BYTES: usize = 2 << 10;
+/// The greatest depth. A read has at most [`DISK_READ_BYTES`].
+const MAX_DEPTH: usize = 8;
+/// A reader that stays away for this long is slow. At the greatest depth, its pieces would expire before their use.
+const SLOW_READER_TIME: Duration = Duration::from_millis(200);
 
 /// The state kept for the offset at which a recent read ended.
 struct Position {
-    progress: Progress,
-    /// When reads at this position may begin, and whether they are fast enough to pause. Set by the first of them.
-    pause: Option<(Instant, bool)>,
+    /// The depth after that read; 0 if it was not sequential.
+    depth: usize,
+    reached_at: Instant,
+    /// True if a read has started here.
+    is_used: bool,
     expires_next: bool,
 }
 
@@ -72,97 +82,102 @@ pub(super) fn schedule_expiry(io: &Io, opened: &OpenSegments) {
     }
 }
 
-/// Returns the same batches as [`super::read`], but uses the read cache, paces a sequential read and reads ahead of it.
-/// `write_rate` is the rate of the core's durable writes, in bytes per second.
+/// Returns the same batches as [`super::read`], but uses the read cache, and reads ahead of a sequential read. An urgent
+/// read does neither, because it must not wait for another reader's turn in the scheduler.
 pub(crate) async fn read_sequentially(
     io: &Io,
     log: &SharedLog,
     opened: &OpenSegments,
     bounds: ReadBounds,
-    write_rate: u64,
 ) -> io::Result<ReadOutcome> {
-    let id = log.borrow().id;
-    let now = io.now();
-    let disk = opened.disk_of(&log.borrow().dir);
-    let arrive = |position: &mut Position| {
-        let (ready_at, may_pause) = *position.pause.get_or_insert_with(|| {
-            let may_pause = position.progress.may_pause(bounds.offset, log.borrow().log_end_offset());
-            let uses_disk = may_pause && !opened.0.read_cache.has_been_used(id, bounds.offset);
-            (if uses_disk { now + disk.pacer.delay(now, write_rate) } else { now }, may_pause)
-        });
-        let turn = if may_pause { now + disk.pacer.send_delay(now, bounds.max_bytes, write_rate) } else { now };
-        (position.progress, ready_at.max(turn))
-    };
-    let position = opened.0.read_ahead.positions.borrow_mut().get_mut(&(id, bounds.offset)).map(arrive);
-    if let Some((_, ready_at)) = position.filter(|(_, ready_at)| *ready_at > now) {
-        io.sleep_until(ready_at).await;
+    if bounds.work == DiskWork::Urgent {
+        return super::read_with(io, log, opened, bounds, CacheUse::Bypassed).await;
     }
-    let was_cached = opened.0.read_cache.covers(id, bounds.offset);
+    let id = log.borrow().id;
+    let cache = &opened.0.read_cache;
+    let next_depth = |position: &mut Position| {
+        position.is_used = true;
+        let has_room = cache.has_room_to_read_ahead() && opened.device_of(&log.borrow().dir).has_room_for(bounds.work);
+        let is_slow = io.coarse_now().since(position.reached_at) >= SLOW_READER_TIME;
+        match position.depth {
+            depth if is_slow || !has_room => depth / 2,
+            depth if cache.has_loaded(id, bounds.offset) => depth,
+            depth => 2 * depth,
+        }
+        .clamp(1, MAX_DEPTH)
+    };
+    let depth = opened.0.read_ahead.positions.borrow_mut().get_mut(&(id, bounds.offset)).map_or(0, next_depth);
+    let was_cached = cache.covers(id, bounds.offset);
     let outcome = super::read_with(io, log, opened, bounds, CacheUse::Shared).await?;
     if let ReadOutcome::Batches(chunks) = &outcome
         && let Some(last) = chunks.last().and_then(|chunk| batches(chunk).flatten().last())
     {
-        let next = ReadBounds { offset: last.last_offset() + 1, ..bounds };
-        expect_read(io, log, opened, next, position.map(|(progress, _)| progress), was_cached);
+        expect_read(io, log, opened, ReadBounds { offset: last.last_offset() + 1, ..bounds }, depth, was_cached);
     }
     Ok(outcome)
 }
 
-/// Remembers the position of the read `next`. Starts to load its piece if the reader is sequential, in which
-/// case it has a `previous` progress. `was_cached` is false if the reader has just used the disk.
-fn expect_read(
-    io: &Io,
-    log: &SharedLog,
-    opened: &OpenSegments,
-    next: ReadBounds,
-    previous: Option<Progress>,
-    was_cached: bool,
-) {
+/// Remembers the position of the read `next`, and starts to load the pieces of `depth` reads from there. `was_cached` is
+/// false if the reader has just used the disk.
+fn expect_read(io: &Io, log: &SharedLog, opened: &OpenSegments, next: ReadBounds, depth: usize, was_cached: bool) {
     let key = (log.borrow().id, next.offset);
-    let needs_disk = next.offset < next.end_offset && !super::is_in_memory(&log.borrow(), next.offset);
-    if !needs_disk || log.borrow().is_deleted() {
+    if !needs_disk(log, next) {
         return;
     }
     let mut positions = opened.0.read_ahead.positions.borrow_mut();
     let cache = &opened.0.read_cache;
     let is_due = match positions.get(&key) {
         // The reader that has used the position is too far ahead for its pieces to be cached.
-        Some(position) => position.pause.is_some() && !was_cached && !cache.covers(key.0, key.1),
+        Some(position) => position.is_used && !was_cached && !cache.covers(key.0, key.1),
         None => cache.try_charge(POSITION_BYTES),
     };
     if !is_due {
         return;
     }
-    let progress = previous.unwrap_or(Progress::new(next.offset, log.borrow().log_end_offset()));
-    positions.insert(key, Position { progress, pause: None, expires_next: false });
+    positions.insert(key, Position { depth, reached_at: io.coarse_now(), is_used: false, expires_next: false });
     schedule_expiry(io, opened);
-    if previous.is_some() && cache.try_charge(TASK_BYTES) {
+    if depth > 0 && cache.try_charge(depth * TASK_BYTES) {
         let (task_io, log, opened) = (io.clone(), log.clone(), opened.clone());
         io.spawn(Class::CatchUp, async move {
-            load(&task_io, &log, &opened, next).await;
-            opened.0.read_cache.release(TASK_BYTES);
+            load(&task_io, &log, &opened, next, depth).await;
+            opened.0.read_cache.release(depth * TASK_BYTES);
         });
     }
 }
 
-/// Loads the piece for a read into the cache. Returns `None` on an error, or if the piece is not needed or does not fit.
-async fn load(io: &Io, log: &SharedLog, opened: &OpenSegments, bounds: ReadBounds) -> Option<()> {
+fn needs_disk(log: &SharedLog, bounds: ReadBounds) -> bool {
+    let log = log.borrow();
+    bounds.offset < bounds.end_offset && !super::is_in_memory(&log, bounds.offset) && !log.is_deleted()
+}
+
+/// Loads the missing pieces of `depth` reads in one segment into the cache, as far as they fit. Returns `None` if the
+/// segment cannot be opened, or if the reader has gone.
+async fn load(io: &Io, log: &SharedLog, opened: &OpenSegments, mut bounds: ReadBounds, depth: usize) -> Option<()> {
     let disk = opened.disk_of(&log.borrow().dir);
-    let _permits = (disk.reads.acquire(1).await, opened.permit_for(io, log).await.ok()?);
-    let plan = super::plan_read(&log.borrow(), bounds.offset)?;
-    opened.0.read_ahead.positions.borrow().contains_key(&(plan.id, bounds.offset)).then_some(())?;
+    let _permits = (disk.of(bounds.work).reads.acquire(1).await, opened.permit_for(io, log).await.ok()?);
+    let plan = super::plan_read(&log.borrow(), bounds.offset, depth * DISK_READ_BYTES)?;
     let (file, index) = plan.open(io, opened).await.ok()?;
+    opened.0.read_ahead.positions.borrow().contains_key(&(plan.id, bounds.offset)).then_some(())?;
     let cache = &opened.0.read_cache;
-    let ranges = Some(cache.missing(plan.id, plan.segment.name(), plan.select(&index, bounds)?));
-    let ranges = ranges.filter(|ranges| !ranges.is_empty())?;
-    let load = cache.begin_load(plan.id, plan.segment.name(), ranges)?;
+    let mut loads = Vec::new();
+    for _ in 0..depth {
+        let Some(ranges) = plan.select(&index, bounds).filter(|_| needs_disk(log, bounds)) else { break };
+        bounds.offset = ranges[ranges.len() - 1].end_offset;
+        let missing = cache.missing(plan.id, plan.segment.name(), ranges);
+        if !missing.is_empty() {
+            let Some(load) = cache.begin_load(plan.id, plan.segment.name(), missing) else { break };
+            loads.push((load, missing));
+        }
+    }
     schedule_expiry(io, opened);
-    let _in_flight = disk.bytes.acquire(super::total_length(ranges)).await;
-    let (start, len) = super::aligned_span(ranges);
-    let began = io.now();
-    let bytes = file.read_at(start, len).await.ok()?.freeze();
-    disk.pacer.record(len, io.now().since(began));
-    io.stats().reads.disk_bytes.add(len as u64);
-    load.finish(ranges.iter().map_while(|range| super::verified(&bytes, start, range)).collect(), false);
+    let read = async |(load, ranges): (Load<'_>, &[ChecksumRange])| {
+        let (start, len) = super::aligned_span(ranges);
+        // The reader itself reports an error.
+        let Ok(bytes) = disk.device.read(io, &file, bounds.work, start, len).await else { return };
+        let bytes = bytes.freeze();
+        io.stats().reads.disk_bytes.add(len as u64);
+        load.finish(ranges.iter().map_while(|range| super::verified(&bytes, start, range)).collect(), false);
+    };
+    join_all(loads.into_iter().map(|load| read(load))).await;
     Some(())
 }

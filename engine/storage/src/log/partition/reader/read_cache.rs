@@ -53,6 +53,8 @@ pub(super) struct ReadCache {
     pieces: RefCell<BTreeMap<Key, Piece>>,
     by_use: RefCell<BTreeMap<u64, Key>>,
     uses: Cell<u64>,
+    /// The memory of the pieces that are not in `by_use`.
+    unused_bytes: Cell<usize>,
     /// Notified when a [`Load`] ends.
     loaded: Notify,
 }
@@ -65,6 +67,7 @@ impl ReadCache {
             pieces: RefCell::default(),
             by_use: RefCell::default(),
             uses: Cell::new(0),
+            unused_bytes: Cell::new(0),
             loaded: Notify::default(),
         }
     }
@@ -97,15 +100,16 @@ impl ReadCache {
         found
     }
 
-    /// Returns `ranges` from the first one that is neither cached nor being read.
+    /// Returns the first consecutive ones of `ranges` that are neither cached nor being read.
     pub(super) fn missing<'r>(
         &self,
         id: PartitionId,
         segment: SegmentName,
         ranges: &'r [ChecksumRange],
     ) -> &'r [ChecksumRange] {
-        let first = ranges.iter().position(|range| matches!(self.look_up(id, segment, range), Lookup::Missing));
-        &ranges[first.unwrap_or(ranges.len())..]
+        let is_missing = |range: &ChecksumRange| matches!(self.look_up(id, segment, range), Lookup::Missing);
+        let rest = &ranges[ranges.iter().position(is_missing).unwrap_or(ranges.len())..];
+        &rest[..rest.iter().take_while(|range| is_missing(range)).count()]
     }
 
     /// Returns true if a piece covers `offset`.
@@ -113,9 +117,9 @@ impl ReadCache {
         self.has_piece(id, offset, |_| true)
     }
 
-    /// Returns true if a piece covers `offset`, and a reader has used it already.
-    pub(super) fn has_been_used(&self, id: PartitionId, offset: i64) -> bool {
-        self.has_piece(id, offset, |piece| piece.last_use.is_some())
+    /// Returns true if a piece covers `offset`, and its disk read has completed.
+    pub(super) fn has_loaded(&self, id: PartitionId, offset: i64) -> bool {
+        self.has_piece(id, offset, |piece| piece.data.is_some())
     }
 
     fn has_piece(&self, id: PartitionId, offset: i64, accepts: impl Fn(&Piece) -> bool) -> bool {
@@ -124,10 +128,18 @@ impl ReadCache {
         next.is_some_and(|(_, piece)| piece.ranges[0].base_offset <= offset && accepts(piece))
     }
 
+    /// Returns true if the pieces that no reader has used yet take less than half of the cache's memory.
+    pub(super) fn has_room_to_read_ahead(&self) -> bool {
+        self.unused_bytes.get() < self.budget.limit(Class::DiskReads) / 2
+    }
+
     fn touch(&self, key: Key) {
         let mut pieces = self.pieces.borrow_mut();
         let piece = pieces.get_mut(&key).expect("a piece that is used must be cached");
         piece.expires_next = false;
+        if piece.last_use.is_none() {
+            self.unused_bytes.update(|bytes| bytes - piece.memory_bytes);
+        }
         if piece.last_use != Some(self.uses.get()) {
             self.uses.update(|uses| uses + 1);
             let mut by_use = self.by_use.borrow_mut();
@@ -155,6 +167,7 @@ impl ReadCache {
         let ranges = ranges.to_vec();
         let piece = Piece { segment, ranges, data: None, memory_bytes, last_use: None, expires_next: false };
         self.pieces.borrow_mut().insert(key, piece);
+        self.unused_bytes.update(|bytes| bytes + memory_bytes);
         Some(Load { cache: self, key, is_finished: false })
     }
 
@@ -180,7 +193,10 @@ impl ReadCache {
 
     fn remove(&self, key: Key) {
         let Some(piece) = self.pieces.borrow_mut().remove(&key) else { return };
-        piece.last_use.into_iter().for_each(|last_use| _ = self.by_use.borrow_mut().remove(&last_use));
+        match piece.last_use {
+            Some(last_use) => _ = self.by_use.borrow_mut().remove(&last_use),
+            None => self.unused_bytes.update(|bytes| bytes - piece.memory_bytes),
+        }
         self.release(piece.memory_bytes);
     }
 

@@ -74,7 +74,7 @@ impl Fixture {
     fn read(&self, log: &SharedLog, offset: i64, count: usize) -> (Vec<u8>, bool) {
         let (log, opened) = (log.clone(), self.opened.clone());
         let (outcome, waited) = self.world.block_on(self.node, |io| async move {
-            let mut read = Box::pin(read_sequentially(&io, &log, &opened, bounds(offset, count), 0));
+            let mut read = Box::pin(read_sequentially(&io, &log, &opened, bounds(offset, count)));
             match poll_once(&mut read).await {
                 Some(outcome) => (outcome, false),
                 None => (read.await, true),
@@ -102,6 +102,7 @@ fn bounds(offset: i64, count: usize) -> ReadBounds {
         max_bytes: count * (VALUE_BYTES + 200),
         at_least_one: true,
         wait_policy: super::WaitPolicy::Unlimited,
+        work: DiskWork::Read,
     }
 }
 
@@ -136,7 +137,7 @@ fn concurrent_readers_share_one_disk_read() {
     let (log, opened) = (fixture.log("/a", 0), fixture.opened.clone());
     let addresses = fixture.world.block_on(fixture.node, |io| async move {
         let read = || async {
-            match read_sequentially(&io, &log, &opened, bounds(0, 2), 0).await {
+            match read_sequentially(&io, &log, &opened, bounds(0, 2)).await {
                 Ok(ReadOutcome::Batches(chunks)) => chunks,
                 other => panic!("{other:?}"),
             }
@@ -153,8 +154,7 @@ fn cancelled_read_does_not_block_the_readers_that_joined_it() {
     let log = fixture.primed_log();
     let opened = fixture.opened.clone();
     let outcome = fixture.world.block_on(fixture.node, |io| async move {
-        let [mut first, mut second] =
-            [(); 2].map(|()| Box::pin(read_sequentially(&io, &log, &opened, bounds(7, 1), 0)));
+        let [mut first, mut second] = [(); 2].map(|()| Box::pin(read_sequentially(&io, &log, &opened, bounds(7, 1))));
         assert!(poll_once(&mut first).await.is_none() && poll_once(&mut second).await.is_none());
         drop(first);
         second.await
@@ -211,7 +211,7 @@ fn stuck_reads_do_not_block_another_data_directory() {
     let fixture = Fixture::new(64 << 20);
     let (stuck, healthy, io) = (fixture.log("/a", 0), fixture.log("/b", 100), fixture.world.io(fixture.node, 0));
     // These reads are polled only once, so they never finish.
-    let start = |_| Box::pin(read_sequentially(&io, &stuck, &fixture.opened, bounds(0, BATCHES.into()), 0));
+    let start = |_| Box::pin(read_sequentially(&io, &stuck, &fixture.opened, bounds(0, BATCHES.into())));
     let mut reads: Vec<_> = (0..100).map(start).collect();
     assert!(reads.iter_mut().all(|read| block_on(poll_once(read)).is_none()));
     assert_eq!(fixture.read(&healthy, 0, 2).0, [100, 101]);

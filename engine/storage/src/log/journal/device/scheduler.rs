@@ -1,0 +1,175 @@
+//! Divides a device's [`Window`] among the background operations of all shards. This module does no I/O.
+//!
+//! Each [`DiskWork`] has a queue. An operation starts if it fits into the window. Drains come first, because they free
+//! the journal. Among the other classes, the one with the least bytes in flight is next.
+//!
+//! Invariants:
+//! - A class with nothing in flight starts one operation even if the window is full. That is its minimum share, so no
+//!   class starves, and no class waits for a hung operation of another.
+//! - An operation that has been in flight for [`MAX_COUNTED_TIME`] no longer counts, so one hung file stops no other.
+
+use std::collections::BTreeMap;
+use std::task::Waker;
+use std::time::Duration;
+
+use engine_runtime::io::Instant;
+use engine_runtime::stats::DiskWork;
+
+use super::window::Window;
+
+/// The least bytes that an operation counts as, for the device's limit on operations per second.
+const MIN_COST_BYTES: usize = 64 << 10;
+const MAX_COUNTED_TIME: Duration = Duration::from_secs(1);
+
+/// Identifies an operation. The tickets of one class are ordered by arrival.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Ticket {
+    work: DiskWork,
+    number: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Scheduler {
+    pub window: Window,
+    /// The cost of each waiting operation, and the task to wake when it starts.
+    waiting: BTreeMap<Ticket, (usize, Option<Waker>)>,
+    /// The cost and the start of each operation that counts as in flight.
+    running: BTreeMap<Ticket, (usize, Instant)>,
+    /// The sum of those costs for each class.
+    in_flight: [usize; DiskWork::ALL.len()],
+    next_number: u64,
+    last_end: Instant,
+    next_expiry: Instant,
+}
+
+impl Scheduler {
+    /// Queues an operation on `bytes`. It must be passed to [`Scheduler::finish`], whether or not it starts.
+    pub(super) fn submit(&mut self, work: DiskWork, bytes: usize) -> Ticket {
+        self.next_number += 1;
+        let ticket = Ticket { work, number: self.next_number };
+        self.waiting.insert(ticket, (bytes.max(MIN_COST_BYTES), None));
+        ticket
+    }
+
+    pub(super) fn is_waiting(&self, ticket: Ticket) -> bool {
+        self.waiting.contains_key(&ticket)
+    }
+
+    /// Returns true if the operation has started. Otherwise [`Scheduler::dispatch`] returns `waker` when it starts.
+    pub(super) fn poll(&mut self, ticket: Ticket, waker: &Waker) -> bool {
+        self.waiting.get_mut(&ticket).map(|(_, stored)| *stored = Some(waker.clone())).is_none()
+    }
+
+    /// Starts an operation whatever the window, if it is still waiting. It then counts like any other.
+    pub(super) fn start(&mut self, now: Instant, ticket: Ticket) -> Option<Waker> {
+        let (cost, waker) = self.waiting.remove(&ticket)?;
+        self.in_flight[ticket.work as usize] += cost;
+        self.running.insert(ticket, (cost, now));
+        waker
+    }
+
+    /// Removes an operation that has completed or has been abandoned.
+    pub(super) fn finish(&mut self, now: Instant, ticket: Ticket) {
+        self.waiting.remove(&ticket);
+        if let Some((cost, began)) = self.running.remove(&ticket) {
+            self.in_flight[ticket.work as usize] -= cost;
+            self.last_end = now;
+            self.window.on_operation(now, now.since(began));
+        }
+    }
+
+    /// Starts the operations whose turn has come, and returns their wakers. Call this after every change, and regularly
+    /// while an operation waits.
+    pub(super) fn dispatch(&mut self, now: Instant) -> Vec<Waker> {
+        if now >= self.next_expiry {
+            self.next_expiry = now + MAX_COUNTED_TIME / 10;
+            let hung = self.running.iter().filter(|(_, (_, began))| now.since(*began) >= MAX_COUNTED_TIME);
+            Vec::from_iter(hung.map(|(ticket, _)| *ticket)).into_iter().for_each(|ticket| self.finish(now, ticket));
+        }
+        let mut started = Vec::new();
+        while let Some(ticket) = self.select(now) {
+            started.extend(self.start(now, ticket));
+        }
+        started
+    }
+
+    fn select(&mut self, now: Instant) -> Option<Ticket> {
+        if self.waiting.is_empty() || self.window.is_probing(now) {
+            return None;
+        }
+        let first_of = |work| self.waiting.range(Ticket { work, number: 0 }..=Ticket { work, number: u64::MAX }).next();
+        let in_flight = |ticket: &Ticket| self.in_flight[ticket.work as usize];
+        let rank = |ticket: &Ticket| (in_flight(ticket) > 0, ticket.work != DiskWork::Drain, in_flight(ticket));
+        let (ticket, (cost, _)) =
+            DiskWork::ALL.into_iter().filter_map(first_of).min_by_key(|(ticket, _)| rank(ticket))?;
+        if in_flight(ticket) == 0 || self.in_flight.iter().sum::<usize>() + cost <= self.window.bytes(now) {
+            return Some(*ticket);
+        }
+        self.window.on_full();
+        None
+    }
+
+    /// Returns true if an operation of `work` is waiting.
+    pub(super) fn has_waiting(&self, work: DiskWork) -> bool {
+        self.waiting.range(Ticket { work, number: 0 }..).next().is_some_and(|(ticket, _)| ticket.work == work)
+    }
+
+    /// Returns since when no operation has been in flight, which is the end of time while one is.
+    pub(super) fn idle_since(&self) -> Instant {
+        if self.running.is_empty() { self.last_end } else { Instant(u64::MAX) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: Instant = Instant(0);
+    /// An eighth of the initial window without producers.
+    const MIB: usize = 1 << 20;
+
+    fn submit(scheduler: &mut Scheduler, work: DiskWork, bytes: usize, count: usize) -> Vec<Ticket> {
+        let tickets = Vec::from_iter((0..count).map(|_| scheduler.submit(work, bytes)));
+        scheduler.dispatch(NOW);
+        tickets
+    }
+
+    fn started(scheduler: &mut Scheduler, tickets: &[Ticket]) -> usize {
+        tickets.iter().take_while(|ticket| scheduler.poll(**ticket, Waker::noop())).count()
+    }
+
+    #[test]
+    fn small_operations_have_a_minimum_cost() {
+        let mut scheduler = Scheduler::default();
+        let reads = submit(&mut scheduler, DiskWork::Read, 4096, 200);
+        assert_eq!(started(&mut scheduler, &reads), 8 * MIB / MIN_COST_BYTES);
+    }
+
+    #[test]
+    fn each_class_has_one_operation_and_drains_get_the_rest_first() {
+        let mut scheduler = Scheduler::default();
+        let reads = submit(&mut scheduler, DiskWork::Read, MIB, 20);
+        let scrub = submit(&mut scheduler, DiskWork::Scrub, MIB, 20);
+        let drains = submit(&mut scheduler, DiskWork::Drain, MIB, 4);
+        assert_eq!([&reads, &scrub, &drains].map(|tickets| started(&mut scheduler, tickets)), [8, 1, 1]);
+        reads[..5].iter().for_each(|ticket| scheduler.finish(NOW, *ticket));
+        assert_eq!(scheduler.dispatch(NOW).len(), 3);
+        assert_eq!([&reads, &scrub, &drains].map(|tickets| started(&mut scheduler, tickets)), [8, 1, 4]);
+        drains.iter().for_each(|ticket| scheduler.finish(NOW, *ticket));
+        scheduler.dispatch(NOW);
+        assert_eq!([&reads, &scrub].map(|tickets| started(&mut scheduler, tickets)), [9, 4]);
+    }
+
+    #[test]
+    fn a_hung_or_abandoned_operation_blocks_no_other() {
+        let mut scheduler = Scheduler::default();
+        let reads = submit(&mut scheduler, DiskWork::Read, 100 * MIB, 3);
+        assert_eq!(started(&mut scheduler, &reads), 1);
+        scheduler.finish(NOW, reads[1]);
+        let later = NOW + MAX_COUNTED_TIME;
+        scheduler.dispatch(later);
+        assert!(scheduler.poll(reads[2], Waker::noop()));
+        [reads[0], reads[2]].into_iter().for_each(|ticket| scheduler.finish(later, ticket));
+        assert_eq!((scheduler.in_flight, scheduler.idle_since()), ([0; _], later));
+    }
+}

@@ -1,0 +1,235 @@
+//! Finds the bytes of background work that a device can have in flight without delaying producers much. This module does
+//! no I/O.
+//!
+//! A durable write is *undisturbed* if no background work overlaps it. The slowdown of such writes is the *baseline*. It
+//! includes every delay that is not the fault of background work: a busy CPU, a slow phase of the device, and the queue
+//! of the producers' own writes. Any other write is *slow* if its slowdown is well above the baseline. After each period,
+//! the window shrinks if more than a few writes were slow. Otherwise it grows, if it has held work back.
+//!
+//! Continuous background work leaves no undisturbed write, and the baseline would become stale. A *probe* then holds all
+//! work back until one write is undisturbed, as BBR does to measure the round-trip time of an empty network.
+//!
+//! A second, larger window applies while there are no producers. It keeps the time of an operation moderate, for the
+//! first produce request after a pause and for the metadata log.
+
+use std::time::Duration;
+
+use engine_runtime::io::Instant;
+use engine_runtime::io::buffer::round_down;
+use engine_runtime::limits::SEGMENT_WRITE_BYTES;
+
+/// The size to which an operation is cut in the smallest window. A durable write may wait for one of each class.
+const MIN_OPERATION_BYTES: usize = 128 << 10;
+const MAX_WINDOW_BYTES: usize = 64 << 20;
+const INITIAL_IDLE_WINDOW_BYTES: usize = 8 << 20;
+/// The shortest time between two changes of a window.
+const PERIOD: Duration = Duration::from_millis(50);
+/// The multiple of the baseline above which a write is slow.
+const TOLERANCE: f64 = 2.5;
+/// The window shrinks if more than one in this many writes is slow.
+const WRITES_PER_SLOW_WRITE: u32 = 32;
+/// How long producers count as active after a durable write.
+const ACTIVE_TIME: Duration = Duration::from_secs(1);
+/// The duration above which an operation is slow while there are no producers.
+const MAX_IDLE_OPERATION_TIME: Duration = Duration::from_millis(100);
+/// The time without an undisturbed write after which a probe begins.
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a probe waits for a write to begin, in addition to the time that the operations in flight need.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// Sums over some durable writes.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct Samples {
+    writes: u32,
+    slow_writes: u32,
+    slowdowns: f64,
+    undisturbed_writes: u32,
+    undisturbed_slowdowns: f64,
+    last_duration: Duration,
+}
+
+impl Samples {
+    /// Adds a write. `max_slowdown` is a recent [`Window::max_slowdown`].
+    pub(super) fn add(&mut self, duration: Duration, slowdown: f64, is_undisturbed: bool, max_slowdown: f64) {
+        self.writes += 1;
+        self.slowdowns += slowdown;
+        self.last_duration = duration;
+        if is_undisturbed {
+            self.undisturbed_writes += 1;
+            self.undisturbed_slowdowns += slowdown;
+        } else {
+            self.slow_writes += u32::from(slowdown > max_slowdown);
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Window {
+    /// The size in bytes while producers are active, and while they are not.
+    busy_bytes: usize,
+    idle_bytes: usize,
+    baseline: f64,
+    producers_until: Instant,
+    /// The time of the last undisturbed write or probe.
+    measured_at: Instant,
+    probe_until: Instant,
+    period_start: Instant,
+    samples: Samples,
+    has_slow_operation: bool,
+    /// True if the window has held work back in this period.
+    is_limiting: bool,
+}
+
+impl Default for Window {
+    fn default() -> Window {
+        Window {
+            busy_bytes: MIN_OPERATION_BYTES,
+            idle_bytes: INITIAL_IDLE_WINDOW_BYTES,
+            baseline: 1.0,
+            producers_until: Instant::default(),
+            measured_at: Instant::default(),
+            probe_until: Instant::default(),
+            period_start: Instant::default(),
+            samples: Samples::default(),
+            has_slow_operation: false,
+            is_limiting: false,
+        }
+    }
+}
+
+impl Window {
+    /// Returns the bytes that may be in flight.
+    pub(super) fn bytes(&self, now: Instant) -> usize {
+        if now < self.producers_until { self.busy_bytes } else { self.idle_bytes }
+    }
+
+    /// Returns the size to which operations should be cut: a multiple of the block size.
+    pub(super) fn operation_bytes(&self, now: Instant) -> usize {
+        round_down((self.bytes(now) / 4).clamp(MIN_OPERATION_BYTES, SEGMENT_WRITE_BYTES))
+    }
+
+    /// Returns true if no operation should start.
+    pub(super) fn is_probing(&self, now: Instant) -> bool {
+        now < self.probe_until
+    }
+
+    /// Returns the slowdown above which a durable write is slow.
+    pub(super) fn max_slowdown(&self) -> f64 {
+        TOLERANCE * self.baseline
+    }
+
+    /// Records that an operation has to wait for the window.
+    pub(super) fn on_full(&mut self) {
+        self.is_limiting = true;
+    }
+
+    /// Records a background operation that has taken `duration`.
+    pub(super) fn on_operation(&mut self, now: Instant, duration: Duration) {
+        if now >= self.producers_until {
+            self.has_slow_operation |= duration > MAX_IDLE_OPERATION_TIME;
+            if now.since(self.period_start) >= PERIOD.max(duration) {
+                self.idle_bytes =
+                    self.end_period(now, self.idle_bytes, self.has_slow_operation).max(SEGMENT_WRITE_BYTES);
+            }
+        }
+    }
+
+    /// Records `samples`, which must have at least one write.
+    pub(super) fn on_durable_writes(&mut self, now: Instant, samples: Samples) {
+        if now >= std::mem::replace(&mut self.producers_until, now + ACTIVE_TIME) {
+            self.end_period(now, self.busy_bytes, false);
+        }
+        if samples.undisturbed_writes > 0 {
+            self.measured_at = now;
+            self.probe_until = now;
+        } else if now.since(self.measured_at) >= PROBE_INTERVAL {
+            self.probe_until = now + PROBE_TIMEOUT + (3 * samples.last_duration).min(PROBE_INTERVAL / 4);
+            self.measured_at = now;
+        }
+        let all = &mut self.samples;
+        all.writes += samples.writes;
+        all.slow_writes += samples.slow_writes;
+        all.slowdowns += samples.slowdowns;
+        all.undisturbed_writes += samples.undisturbed_writes;
+        all.undisturbed_slowdowns += samples.undisturbed_slowdowns;
+        if now.since(self.period_start) < PERIOD {
+            return;
+        }
+        // The baseline rises slowly and falls at once, so that a stall does not open the window for long.
+        if all.undisturbed_writes > 0 {
+            let slowdown = all.undisturbed_slowdowns / f64::from(all.undisturbed_writes);
+            self.baseline = slowdown.min(self.baseline + (slowdown - self.baseline) / 8.0);
+        }
+        self.baseline = self.baseline.min(all.slowdowns / f64::from(all.writes));
+        let is_slow = all.slow_writes * WRITES_PER_SLOW_WRITE > all.writes;
+        self.busy_bytes = self.end_period(now, self.busy_bytes, is_slow);
+    }
+
+    /// Starts a new period, and returns the next size of a window that has had `bytes`.
+    fn end_period(&mut self, now: Instant, bytes: usize, is_slow: bool) -> usize {
+        self.period_start = now;
+        self.samples = Samples::default();
+        self.has_slow_operation = false;
+        match std::mem::take(&mut self.is_limiting) {
+            _ if is_slow => (bytes / 4 * 3).max(MIN_OPERATION_BYTES),
+            true => (bytes + bytes / 8).min(MAX_WINDOW_BYTES),
+            false => bytes,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STEP: Duration = Duration::from_millis(10);
+
+    /// A device that can have 1 MiB in flight without a queue, and whose background work never ends.
+    #[derive(Default)]
+    struct Disk {
+        window: Window,
+        now: Instant,
+    }
+
+    impl Disk {
+        /// Runs for `seconds`, in which undisturbed writes have `slowdown`. Returns the last window in MiB.
+        fn run(&mut self, seconds: u32, slowdown: f64) -> f64 {
+            let mib = |disk: &Disk| disk.window.bytes(disk.now) as f64 / f64::from(1 << 20);
+            for _ in 0..100 * seconds {
+                self.now = self.now + STEP;
+                let is_undisturbed = self.window.is_probing(self.now);
+                let slowdown = if is_undisturbed { slowdown } else { slowdown.max(mib(self)) };
+                let mut samples = Samples::default();
+                samples.add(STEP, slowdown, is_undisturbed, self.window.max_slowdown());
+                self.window.on_full();
+                self.window.on_durable_writes(self.now, samples);
+            }
+            mib(self)
+        }
+    }
+
+    #[test]
+    fn the_window_fills_the_device_and_recovers_from_a_slow_phase() {
+        let mut disk = Disk::default();
+        assert!((1.8..3.0).contains(&disk.run(3, 1.0)));
+        assert!(disk.run(1, 10.0) < 0.2);
+        assert!(disk.run(60, 10.0) > 10.0, "a lasting slowdown is not the fault of background work");
+        assert!((1.8..3.0).contains(&disk.run(5, 1.0)));
+    }
+
+    #[test]
+    fn without_producers_operations_stay_moderately_fast() {
+        let mut disk = Disk::default();
+        let mut settle = |bytes_per_second: f64| {
+            for _ in 0..100 {
+                let duration = Duration::from_secs_f64(disk.window.bytes(disk.now) as f64 / bytes_per_second);
+                disk.now = disk.now + duration.max(PERIOD);
+                disk.window.on_full();
+                disk.window.on_operation(disk.now, duration);
+            }
+            disk.window.bytes(disk.now)
+        };
+        assert!((1_500_000..3_000_000).contains(&settle(25e6)));
+        assert_eq!(settle(2e9), MAX_WINDOW_BYTES);
+    }
+}

@@ -125,6 +125,9 @@ step_power_cut() {
   prepare_emulator
   emulate 0 --cuts 10 --fs ext4 || failed=1
   emulate 0 --cuts 10 --fs xfs --sector 4096 --kernel 6.12 || failed=1
+  # With lazytime, a power cut loses file times, so recovery must not depend on them.
+  emulate 0 --cuts 10 --fs ext4 --mount-options lazytime || failed=1
+  emulate 0 --cuts 10 --fs xfs --mount-options lazytime --kernel 6.12 || failed=1
   emulate 0 --cuts 10 -- --memory 512MiB --journal 32MiB --journal-bypass 1B || failed=1
   emulate 0 --cuts 10 --fs xfs -- --memory 512MiB --journal 32MiB --journal-bypass 1B || failed=1
   emulate 0 --cuts 5 -- --memory 512MiB --journal 32MiB --io epoll || failed=1

@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Cut the power of a broker that runs on a real kernel and filesystem, and check that nothing acknowledged is lost.
 
-    power-cut.py path/to/corelog... [--fs xfs] [--sector 4096] [--kernel 6.12] [--cpus 8] [--cuts 10] [-- BROKER FLAGS]
+    power-cut.py path/to/corelog... [--fs xfs] [--mount-options lazytime] [--sector 4096] [--kernel 6.12] [--cpus 8]
+                 [--cuts 10] [-- BROKER FLAGS]
 
 kill -9 leaves the page cache and the disk's write cache intact, so it cannot find a missing flush. Here the broker runs
 as an ordinary user in an emulated machine with Debian's kernel. This program serves the disk, which has a
@@ -190,7 +191,8 @@ mount -t proc none /proc; mount -t sysfs none /sys; mount -t devtmpfs none /dev
 for module in /modules/*; do insmod $module 2>/dev/null; done
 ip link set lo up; ip addr add 10.0.2.15/24 dev eth0; ip link set eth0 up
 until [ -b /dev/[sv]da ]; do sleep 0.1; done
-mount -t {args.fs} /dev/[sv]da /data || poweroff -f
+mount -t {args.fs} -o {args.mount_options} /dev/[sv]da /data || poweroff -f
+grep ' /data ' /proc/mounts
 echo broker:x:1000:1000::/data:/bin/sh >/etc/passwd; chown 1000 /data
 ulimit -n 65536; ulimit -l {args.memlock}
 echo "Linux $(uname -rm), $(grep -m1 KernelPageSize /proc/self/smaps | tr -s ' '), FUA $(cat /sys/block/?da/queue/fua)"
@@ -386,6 +388,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("brokers", nargs="+", type=os.path.abspath)
     parser.add_argument("--fs", choices=["ext4", "xfs", "btrfs"], default="ext4")
+    parser.add_argument("--mount-options", default="defaults", help="as for mount -o, such as lazytime,noatime")
     parser.add_argument("--sector", type=int, choices=[512, 4096], default=512)
     parser.add_argument("--fua", action="store_true", help="a disk that advertises FUA (qemu implements it as a flush)")
     parser.add_argument("--kernel", choices=SUITES, default="6.1")

@@ -9,11 +9,5 @@
 # BROKER, LOADGEN and BENCH_BIN are as for scripts/bench.sh.
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/.." && pwd)
-MATPLOTLIB=3.11.2
-VENV=${XDG_CACHE_HOME:-$HOME/.cache}/corelog-bench/peers/matplotlib-$MATPLOTLIB
-if ! [ -f "$VENV/.complete" ]; then
-  python3 -m venv --clear "$VENV"
-  "$VENV/bin/pip" install --quiet --disable-pip-version-check "matplotlib==$MATPLOTLIB"
-  touch "$VENV/.complete"
-fi
-PYTHONPATH=$ROOT/scripts/bench:$ROOT/scripts/lib exec "$VENV/bin/python" -B -m peers "$@"
+source "$ROOT/scripts/lib/matplotlib.sh"
+PYTHONPATH=$ROOT/scripts/bench:$ROOT/scripts/lib exec "$PYTHON" -B -m peers "$@"

@@ -11,7 +11,8 @@ from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 from .results import METRICS, number
 
 # The Okabe-Ito palette, which colour-blind readers can distinguish.
-COLORS = {"corelog": "#0072b2", "kafka": "#d55e00", "rabbitmq": "#e69f00", "activemq": "#cc79a7", "nats": "#009e73"}
+COLORS = {"corelog": "#0072b2", "kafka": "#d55e00", "rabbitmq": "#e69f00", "activemq": "#cc79a7", "nats": "#009e73",
+          "earlier-corelog": "#56b4e9", "disk": "#000000"}
 INK, GREY, RED, DARK_KAFKA = "#1f2328", "#6e7781", "#cf222e", "#5c2800"
 WIDTH_INCHES = 9.5
 matplotlib.rcParams.update(
@@ -103,8 +104,8 @@ def draw_curve(axes, about, name, points):
             axes.plot(load, height, "x", color=color, markersize=11, transform=transform, clip_on=False)
 
 
-def curves(section, cases):
-    """Draws latency against offered load."""
+def curves(section, cases, *notes):
+    """Draws latency against offered load. `notes` are more entries of the legend."""
     figure = Figure((WIDTH_INCHES, 4.2))
     for axes, metric in zip(figure.subplots(1, 2), section.cases[cases[0]]["metrics"], strict=False):
         by_load = {section.cases[case]["offered_mb"]: section.spreads(case, metric) for case in cases}
@@ -120,8 +121,9 @@ def curves(section, cases):
         axes.yaxis.set(major_locator=LogLocator(subs=(1, 2, 5)), minor_formatter=NullFormatter(),
                        major_formatter=FuncFormatter(lambda value, _: number(value)))
         axes.grid(alpha=0.3)
-    note = Patch(color="none", label="band: range of rounds; ×: overloaded or failed")
-    figure.legend(handles=[*figure.axes[0].get_legend_handles_labels()[0], note], loc="outside lower center", ncols=4)
+    texts = [Patch(color="none", label=note) for note in ["band: range of rounds; ×: overloaded or failed", *notes]]
+    figure.legend(handles=[*figure.axes[0].get_legend_handles_labels()[0], *texts], loc="outside lower center",
+                  ncols=3 if notes else 4)
     return figure
 
 
@@ -137,13 +139,18 @@ KINDS = {
 }
 
 
+def to_svg(figure, title):
+    svg = io.StringIO()
+    figure.suptitle(title, x=0.012, ha="left", size=12, weight="bold")
+    figure.savefig(svg, format="svg", metadata={"Date": None})
+    return svg.getvalue()
+
+
 def draw(section, section_title):
     """Yields the kind, title and SVG text of each chart of a section."""
     for kind, (layout, subject) in KINDS.items():
         if cases := [
             case for case, about in section.cases.items() if about["chart"] == kind and section.measured(case)
         ]:
-            figure, title, svg = layout(section, cases), f"{section_title}: {subject}", io.StringIO()
-            figure.suptitle(title, x=0.012, ha="left", size=12, weight="bold")
-            figure.savefig(svg, format="svg", metadata={"Date": None})
-            yield kind, title, svg.getvalue()
+            title = f"{section_title}: {subject}"
+            yield kind, title, to_svg(layout(section, cases), title)

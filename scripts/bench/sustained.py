@@ -3,7 +3,6 @@
 import collections
 import contextlib
 import csv
-import mmap
 import os
 import re
 import shutil
@@ -20,6 +19,7 @@ import binaries
 import compare_builds
 import counters
 import data_path
+import durable_writes
 import targets
 import wire
 from bench import DATA, OUT, ROUNDS
@@ -28,6 +28,9 @@ from brokers import Failure, exit_on_sigterm, size_mib, wait_until
 CONTESTANTS = os.environ["CONTESTANTS"].replace(",", " ").split()
 BASE = os.environ.get("BASE")
 RUN_SECONDS = int(os.environ.get("RUN_SECONDS", 40))
+JAVA_RECORDS = int(os.environ.get("JAVA_RECORDS", 2_000_000))
+JAVA_RECORD_BYTES = 1024
+MAX_JAVA_SECONDS = 600
 MIN_FREE_BYTES = 2e9
 PROBE_SECONDS = min(3, RUN_SECONDS / 4)
 PROBE_WRITERS = 8
@@ -46,11 +49,13 @@ GROUPS = {
     "compressed": ["throughput+lz4", "throughput+zstd"],
     "replicated": [f"{name}+rf3" for name in SATURATED],
     "crash": [f"{name}+kill" for name in SATURATED],
+    "curve": [f"throughput@{thousands}k" for thousands in (10, 30, 60, 120)],
+    "java-producer": targets.JAVA_PRODUCER,
 }
 MEASURES = ["mb_per_s", "p50_ms", "p99_ms", "end_to_end_p99_ms", "cores", "cpu_s_per_gb", "written_per_byte",
             "max_written_per_byte", "device_written_per_byte", "flushes_per_mb", "outside_flushes_per_mb",
             "device_flushes_per_mb", "bypassed_share", "disk_mb_per_s", "disk_share", "restart_s", "gap_s", "data_mb",
-            "loadgen_cores", "others_busy"]
+            "request_kib", "loadgen_cores", "others_busy"]
 LABELS = ["workload", "contestant", "round", "what", "started", "ok"]
 
 
@@ -59,7 +64,8 @@ class Case:
 
     def __init__(self, name):
         match = re.fullmatch(r"([a-z-]+)(?:@(\d+k?))?((?:\+(?:lz4|zstd|rf3|kill|\d+p))*)", name)
-        if not match or match[1] not in [*SATURATED, "simple", "fan-out", "transactions", "quick-start"]:
+        workloads = [*SATURATED, "simple", "fan-out", "transactions", "quick-start", "java-producer"]
+        if not match or match[1] not in workloads:
             sys.exit(f"unknown case {name}; expected targets, quick-start, {', '.join(GROUPS)}, or one of simple, "
                      f"fan-out, transactions, {', '.join(SATURATED)} with an optional @RATE and any of +lz4, +zstd, "
                      "+rf3, +kill and a partition count such as +3000p")
@@ -71,8 +77,14 @@ class Case:
         self.partitions = next((option[:-1] for option in options if option.endswith("p")), None)
         self.nodes = 3 if "rf3" in options else 1
         self.kills = "kill" in options
+        self.records_per_s = int(self.rate.replace("k", "000")) if self.rate else 0
+        self.is_on_curve = name == f"throughput@{self.rate}" and self.records_per_s > 0
+        if self.workload == "java-producer" and name != f"java-producer+{self.partitions}p":
+            sys.exit(f"unknown case {name}; expected java-producer with only a partition count, such as +12p")
 
     def accepts(self, contestant):
+        if contestant == "disk":
+            return self.is_on_curve
         if contestant in ("new", "base"):
             return True
         if self.kills or self.nodes > 1 or self.workload == "quick-start":
@@ -135,8 +147,7 @@ class Disk:
 
     def durable_mb_per_s(self):
         """Measures concurrent, sequential and durable writes to new files."""
-        block = mmap.mmap(-1, PROBE_WRITE_BYTES)  # aligned for direct I/O
-        block.write(os.urandom(PROBE_WRITE_BYTES))
+        block = durable_writes.random_block(PROBE_WRITE_BYTES)
 
         def write(path):
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DIRECT | os.O_DSYNC)
@@ -158,6 +169,18 @@ class Disk:
         self.note_deletion()
         return rate
 
+    def durable_latency(self, case):
+        """Measures the durable writes of a case without a broker."""
+        path = DATA / "durable-writes"
+        durable_writes.fill(path)
+        # A burst of writes can stall the disk, like a deletion.
+        data_path.settle()
+        bench.wait_for_quiet()
+        values = durable_writes.measure(path, case.records_per_s, *case.seconds())
+        path.unlink()
+        self.note_deletion()
+        return values
+
 
 def journal_bytes(broker):
     """Returns the totals of Corelog's bytes that were appended to the journal and that bypassed it."""
@@ -169,6 +192,11 @@ def journal_bytes(broker):
             for name, value in re.findall(r"^corelog_journal_(appended|bypassed)_bytes_total (\S+)", text, re.M):
                 totals[name] += float(value)
     return totals
+
+
+def bypassed_share(counts):
+    batch_bytes = counts.get("appended", 0) + counts.get("bypassed", 0)
+    return counts.get("bypassed", 0) / batch_bytes if batch_bytes else None
 
 
 def partitions(broker):
@@ -253,7 +281,6 @@ def measure(broker, case, tag):
     mb = statistics.mean(row["mb_per_s"] for row in rows) * seconds
     written = [node["written"] / 1e6 for node in nodes]
     per_mb = lambda name, unit=1: counts[name] / unit / mb / len(nodes) if name in counts else None
-    batch_bytes = counts.get("appended", 0) + counts.get("bypassed", 0)
     return {
         "ok": report["ok"], "mb_per_s": mb / seconds,
         "p50_ms": report["latency"]["p50_ms"], "p99_ms": report["latency"]["p99_ms"],
@@ -262,9 +289,37 @@ def measure(broker, case, tag):
         "written_per_byte": statistics.mean(written) / mb, "max_written_per_byte": max(written) / mb,
         "device_written_per_byte": per_mb("device_written", 1e6),
         **{f"{name}_per_mb": per_mb(name) for name in ("flushes", "outside_flushes", "device_flushes")},
-        "bypassed_share": counts["bypassed"] / batch_bytes if batch_bytes else None,
+        "bypassed_share": bypassed_share(counts), "request_kib": report["bytes"] / report["requests"] / 1024,
         "others_busy": round(max(0.0, counts["busy"] / seconds - cores - loadgen_cores) / bench.CPUS, 2),
     }
+
+
+def measure_java_producer(broker, case, tag):
+    """Runs Kafka's producer tool without a rate limit, and with the producer's default settings."""
+    topic = f"{PREFIX}-java"
+    with contextlib.closing(wire.Client(broker.port)) as client:
+        new_topic = {"Name": topic, "NumPartitions": int(case.partitions), "ReplicationFactor": 1}
+        client.request("CreateTopics", 7, {"Topics": [new_topic], "timeoutMs": 30_000})
+    has_leaders = lambda: (topics := partitions(broker)) and all_answer(broker, topics)
+    wait_until(f"the leaders of {topic}", has_leaders)
+    # Without a payload file, the tool spends most of its time generating random bytes.
+    payload = DATA / "payload"
+    payload.write_text(os.urandom(JAVA_RECORD_BYTES // 2).hex())
+    before = journal_bytes(broker)
+    tool = subprocess.run(
+        ["java", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", f"{bench.LIBS}/*",
+         "org.apache.kafka.tools.ProducerPerformance", "--bootstrap-server", f"127.0.0.1:{broker.port}",
+         "--topic", topic, "--num-records", str(JAVA_RECORDS), "--throughput", "-1", "--payload-file", payload],
+        stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=MAX_JAVA_SECONDS)
+    (OUT / "raw").mkdir(exist_ok=True)
+    (OUT / "raw" / f"{tag}.txt").write_text(tool.stdout.replace(str(payload), payload.name))
+    summary = re.search(rf"^{JAVA_RECORDS} records sent, ([\d.]+) records/sec.* (\d+) ms 50th.* (\d+) ms 99th",
+                        tool.stdout, re.M)
+    if tool.returncode or not summary:
+        print(tool.stdout[-2000:], file=sys.stderr)
+        return {"ok": False}
+    return {"ok": True, "mb_per_s": float(summary[1]) * JAVA_RECORD_BYTES / 1e6, "p50_ms": float(summary[2]),
+            "p99_ms": float(summary[3]), "bypassed_share": bypassed_share(journal_bytes(broker) - before)}
 
 
 def all_answer(broker, topics):
@@ -316,6 +371,7 @@ def measure_quick_start(broker):
 def warm_up(kafka, cases):
     """Saturates Kafka with the workloads of `cases` in turn, until a pass is at most 2% faster than the one before."""
     names = dict.fromkeys(case.workload + (f"+{case.codec}" if case.codec else "") for case in cases)
+    names = dict.fromkeys(name.replace("java-producer", "throughput") for name in names)
     # Creating and deleting its partitions takes longer than a step. Each run also has a warm-up of its own.
     names = [name for name in names if not name.startswith("many-partitions")] or list(names)
     step = max(1, round(min(15, data_path.MAX_KAFKA_WARMUP) / len(names)))
@@ -347,17 +403,21 @@ def create(name, nodes=1):
 
 def run_once(case, name, number, lasting, disk):
     """Measures one run and deletes its data. `lasting` has the brokers that outlive a run, by name."""
+    if name == "disk":
+        return disk.durable_latency(case)
     broker = lasting.get(name) or create(name, case.nodes)
     tag = f"sustained-{case.name}-{name}-{number}"
-    disk.settle(0 if case.rate else case.seconds()[0])
+    is_java = case.workload == "java-producer"
+    disk.settle(0 if case.rate or is_java else case.seconds()[0])
     with contextlib.nullcontext() if name in lasting else bench.running([broker]):
         try:
             if case.workload == "quick-start":
                 values = measure_quick_start(broker)
             else:
                 bench.wait_for_quiet()
-                values = (measure_restart if case.kills else measure)(broker, case, tag)
-        except (Failure, OSError, EOFError) as error:  # a broker has exited or hangs
+                method = measure_java_producer if is_java else measure_restart if case.kills else measure
+                values = method(broker, case, tag)
+        except (Failure, OSError, EOFError, subprocess.TimeoutExpired) as error:  # a broker has exited or hangs
             print(f"{tag}: {error!r}", file=sys.stderr)
             values = {"ok": False}
         if not values["ok"]:
@@ -374,14 +434,16 @@ Step = collections.namedtuple("Step", "case contestants rounds")
 
 def plan(words):
     """Returns the steps for the groups and cases of the command line."""
-    if unknown := set(CONTESTANTS) - {"new", "aged", "kafka", *(["base"] if BASE else [])}:
-        sys.exit(f"unknown contestant {unknown.pop()}; expected new, aged, kafka, or base together with BASE")
+    if unknown := set(CONTESTANTS) - {"new", "aged", "kafka", "disk", *(["base"] if BASE else [])}:
+        sys.exit(f"unknown contestant {unknown.pop()}; expected new, aged, kafka, disk, or base together with BASE")
     steps = {}
     for word in words:
         cases = targets.NEEDS if word == "targets" else dict.fromkeys(GROUPS.get(word, [word]), CONTESTANTS)
         for name, needed in cases.items():
             case = Case(name)
             contestants = [one for one in CONTESTANTS if one in needed and case.accepts(one)]
+            if contestants and case.workload == "java-producer" and not bench.LIBS:
+                sys.exit(f"{name} needs Kafka's jars; add kafka to CONTESTANTS, or set KAFKA_LIBS")
             is_single = name == "quick-start" or (word == "targets" and case.nodes > 1)
             steps[name] = Step(case, contestants, 1 if is_single else ROUNDS)
     return [step for step in steps.values() if step.contestants]
@@ -417,8 +479,8 @@ def run(steps, results):
                     results.add_run(case, name, number, values)
 
 
-def main():
-    steps = plan(sys.argv[1:] or ["targets"])
+def main(words):
+    steps = plan(words)
     bench.prepare(f"{RUN_SECONDS} s saturated, of which the second half counts, or {bench.SECONDS} s at a fixed rate")
     seconds = sum(sum(step.case.seconds()) * len(step.contestants) * step.rounds for step in steps)
     print(f"about {seconds / 60:.0f} min of load, plus warming up and settling:",
@@ -434,4 +496,4 @@ def main():
 
 if __name__ == "__main__":
     exit_on_sigterm()
-    sys.exit(0 if main() else 1)
+    sys.exit(0 if main(sys.argv[1:] or ["targets"]) else 1)

@@ -10,6 +10,15 @@ MAX_WRITTEN_PER_BYTE = {"throughput": 1.15, "release-gate": 1.15, "keyed": 1.25,
 # Relative to Kafka. A run that writes MIN_DISK_SHARE of the disk's rate within MAX_WRITTEN_PER_BYTE also passes.
 MIN_RATE_RATIO = {"throughput": 1.15, "release-gate": 1.15, "keyed": 1.15, "many-partitions": 0.9}
 MIN_DISK_SHARE = 0.85
+# The saturated rates, relative to BASE.
+MIN_BASE_RATE_RATIO = 0.95
+# Kafka's producer tool with default settings, and its rate relative to that against Kafka.
+JAVA_PRODUCER = ["java-producer+1p", "java-producer+12p"]
+MIN_JAVA_RATE_RATIO = 1.0
+# p50 and p99 of this case must each meet one limit: relative to the same writes without a broker, or relative to BASE.
+DISK_LATENCY = "throughput@60k"
+MAX_DISK_LATENCY_RATIO = 2.0
+MAX_BASE_LATENCY_RATIO = 0.5
 # Relative to Kafka, on a fresh and on an aged broker.
 MAX_P99_RATIO = {"release-gate@20k": 1.0, "simple@10k": 1.5}
 # Relative to BASE: the flushes of `many-partitions`, and the CPU time with LZ4.
@@ -29,8 +38,9 @@ MIN_ROUNDS = 3
 KILLED = ["release-gate+kill", "many-partitions+kill"]
 # The contestants that the targets need, by case.
 NEEDS = {
-    **{case: ["new", "kafka"] for case in MIN_RATE_RATIO},
-    "many-partitions": ["new", "kafka", "base"],
+    **{case: ["new", "kafka", "base"] for case in MIN_RATE_RATIO},
+    **{case: ["new", "kafka"] for case in JAVA_PRODUCER},
+    DISK_LATENCY: ["new", "base", "disk"],
     **{case: ["new", "kafka"] for case in MAX_CPU_RATIO},
     **{case: ["new", "aged", "kafka"] for case in MAX_P99_RATIO},
     **{case: ["new"] for case in IDLE_PARTITIONS},
@@ -77,6 +87,19 @@ def check_rate(results, case):
     return rate._replace(note="; ".join(filter(None, [f"disk_share {share.value:.2f}", rate.note])))
 
 
+def check_disk_latency(results, column):
+    """Compares a latency with the disk's own, and accepts a higher one that is well below that of BASE."""
+    to_disk = check(results, DISK_LATENCY, column, MAX_DISK_LATENCY_RATIO, under="disk")
+    to_base = check(results, DISK_LATENCY, column, MAX_BASE_LATENCY_RATIO, under="base")
+    chosen, other = (to_base, to_disk) if to_base.verdict == "met" != to_disk.verdict else (to_disk, to_base)
+    if chosen.value is None:
+        chosen, other = other, chosen
+    if other.value is None:
+        return chosen
+    alternative = f"or {other.metric}: {other.value:.2f}, {other.target}"
+    return chosen._replace(note="; ".join(filter(None, [alternative, chosen.note])))
+
+
 def check_idle_partitions(results):
     """Compares the CPU time of the same records on many partitions and on few."""
     few, many = (check(results, case, "cores", float("inf")) for case in IDLE_PARTITIONS)
@@ -93,6 +116,11 @@ def report(results):
         *(check(results, case, "written_per_byte", limit) for case, limit in MAX_WRITTEN_PER_BYTE.items()),
         *(check(results, f"{case}+rf3", "max_written_per_byte", limit) for case, limit in MAX_WRITTEN_PER_BYTE.items()),
         *(check_rate(results, case) for case in MIN_RATE_RATIO),
+        *(check(results, case, "mb_per_s", MIN_BASE_RATE_RATIO, under="base", at_least=True)
+          for case in MIN_RATE_RATIO),
+        *(check(results, case, "mb_per_s", MIN_JAVA_RATE_RATIO, under="kafka", at_least=True)
+          for case in JAVA_PRODUCER),
+        *(check_disk_latency(results, column) for column in ("p50_ms", "p99_ms")),
         check(results, "many-partitions", "p99_ms", 1.0, under="kafka"),
         check(results, "many-partitions", "outside_flushes_per_mb", MAX_OUTSIDE_FLUSH_RATIO, under="base"),
         *(check(results, case, "p99_ms", limit, name, "kafka")

@@ -53,10 +53,20 @@
 #     compressed   throughput+lz4 and throughput+zstd
 #     replicated   the saturated cases with +rf3
 #     crash        the saturated cases with +kill
+#     curve        throughput at 10k, 30k, 60k and 120k records per second
+#     java-producer
+#                  Kafka's producer tool with default settings: java-producer+1p and java-producer+12p
 #     quick-start  size of the data directory after the quick start of README.md
-#   CONTESTANTS   any of new, aged, base and kafka ("new aged kafka", and base if BASE is set; with SOLO, "new")
+#   CONTESTANTS   any of new, aged, base, kafka and disk, which is the same durable writes without a broker
+#                 ("new aged kafka disk", and base if BASE is set; with SOLO, "new")
+#   JAVA_RECORDS  records of 1 KiB in a run of java-producer (2000000)
 #   RUN_SECONDS   length of a saturated run, of which the second half counts (40)
 #   Other defaults here: ROUNDS=3, SETTLE=5, RUN_GB=40, KAFKA_VERSION=4.4.0. Disturbed runs are not repeated.
+#
+# scripts/bench.sh curve [GROUP|CASE...]
+#   Like `sustained`, and plots the produce latency of every throughput@RATE against the offered load. The default
+#   groups are curve and java-producer. Other defaults here: WARMUP_EACH=20, SECONDS_EACH=20, and no contestant aged.
+#   Installs Matplotlib with pip, once.
 #
 # Needs Python 3. Kafka needs a JDK, and Maven unless KAFKA_LIBS is set. The brokers are started on free ports.
 #   BROKER        Corelog binary under test (in BENCH_BIN). NEW is another name, and takes precedence
@@ -84,16 +94,23 @@
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/.." && pwd)
 export PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$ROOT/scripts/lib
-if [ "${1:-}" = sustained ]; then
+if [[ ${1:-} = sustained || ${1:-} = curve ]]; then
+  mode=$1
   shift
+  PYTHON=python3
   [ -z "${SOLO:-}" ] || CONTESTANTS=${CONTESTANTS:-new}
-  export CONTESTANTS=${CONTESTANTS:-new aged kafka${BASE:+ base}}
+  if [ "$mode" = curve ]; then
+    source "$ROOT/scripts/lib/matplotlib.sh"
+    CONTESTANTS=${CONTESTANTS:-new kafka disk${BASE:+ base}}
+    export WARMUP_EACH=${WARMUP_EACH:-20} SECONDS_EACH=${SECONDS_EACH:-20}
+  fi
+  export CONTESTANTS=${CONTESTANTS:-new aged kafka disk${BASE:+ base}}
   if [[ $CONTESTANTS = *kafka* ]]; then
     KAFKA_VERSION=${KAFKA_VERSION:-4.4.0}
     source "$ROOT/scripts/lib/kafka-libs.sh"
     export KAFKA_LIBS
   fi
-  ROUNDS=${ROUNDS:-3} SETTLE=${SETTLE:-5} RUN_GB=${RUN_GB:-40} exec python3 "$ROOT/scripts/bench/sustained.py" "$@"
+  ROUNDS=${ROUNDS:-3} SETTLE=${SETTLE:-5} RUN_GB=${RUN_GB:-40} exec "$PYTHON" "$ROOT/scripts/bench/$mode.py" "$@"
 fi
 if [ -n "${BASE:-}${AGED:-}${SOLO:-}" ]; then
   ROUNDS=${ROUNDS:-8} exec python3 "$ROOT/scripts/bench/compare_builds.py" "$@"

@@ -319,7 +319,7 @@ def read_report(path, output, **more):
     report["command_line"] = ["loadgen", *[w for w in report.get("command_line", [])[1:] if "/" not in str(w)]]
     report.get("settings", {}).pop("json", None)
     report.get("settings", {}).pop("hgrm", None)
-    path.write_text(json.dumps(report, indent=1) + "\n")
+    path.write_text(json.dumps(report, indent=1).replace(f"{DATA}/", "") + "\n")
     if not report["ok"]:
         print(output, file=sys.stderr)
     return report

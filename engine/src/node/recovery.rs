@@ -195,6 +195,7 @@ impl Core {
         let replay_from = journal.current_file_sequence();
         let memory = config.memory_bytes / config.shards as u64;
         set_pool_limit((memory / POOL_SHARE) as usize);
+        io.use_page_thread(journal.arena().block_bytes());
         if let Some(min_bytes) = config.min_zero_copy_bytes {
             io.enable_zero_copy(min_bytes, &self.0.memory_budget);
         }

@@ -41,7 +41,7 @@ const PURGE_DELAY: libc::c_int = 15;
 const LOW_MEMORY_THRESHOLD: u64 = 1 << 30;
 
 /// Tunes the allocator for a process limited to `memory_bytes`. With a low limit, freed memory is returned to the OS
-/// sooner; the extra page faults cost about a tenth of a CPU under load.
+/// sooner. Batches do not pay for that with page faults, because their buffers come from the shards' own pools.
 pub fn tune_for_limit(memory_bytes: u64) {
     // zstd allocates its windows with the C library. By default, glibc keeps up to 64 MiB of them on each thread.
     #[cfg(target_env = "gnu")]

@@ -14,13 +14,16 @@
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::ops::{Deref, DerefMut};
 use std::ptr::NonNull;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
+use pool::SharedPool;
+pub use pool::{pool_limit, set_block_budget, set_pool_limit, trim_pool};
 use wire::costs::{Cost, Gauge};
 
 mod allocator;
 pub mod arena;
+pub(super) mod pool;
+pub(super) mod receive;
 
 /// The direct I/O block size in bytes. File positions, lengths and memory addresses are multiples of it.
 pub const BLOCK: usize = 4096;
@@ -28,13 +31,6 @@ pub const BLOCK: usize = 4096;
 /// Base-2 logarithm of the largest pooled buffer size (2 MiB).
 const LARGEST_POOLED_CLASS: usize = 21;
 const SMALLEST_CLASS: usize = BLOCK.trailing_zeros() as usize;
-/// Maximum bytes of free buffers that a core keeps for reuse, unless lowered by [`set_pool_limit`].
-///
-/// Many buffers are freed at once when cached batches are evicted or segment writes finish, and 64 MiB is enough for
-/// such a burst. Memory beyond the limit is returned to the OS, so using it again costs page faults.
-const POOL_BYTES: usize = 64 << 20;
-/// The number of requests for other sizes after which the free buffers of a size must leave a full pool.
-const IDLE_CLASS_REQUESTS: u64 = 64;
 
 /// Rounds `len` up to a multiple of the direct I/O block size.
 #[inline]
@@ -70,8 +66,8 @@ impl Buffer {
         let capacity = class_capacity(capacity.max(1));
         Gauge::AllocatedBytes.resize(0, bytes_outside_heap(capacity));
         let class = class_of(capacity);
-        let home = class.and_then(|_| POOL.try_with(|pool| pool.0.clone()).ok());
-        let pooled = home.as_ref().zip(class).and_then(|(home, class)| home.lock().take(class));
+        let home = class.and_then(|_| SharedPool::current());
+        let pooled = home.as_ref().zip(class).and_then(|(home, class)| home.take(class));
         Buffer { memory: pooled.unwrap_or_else(|| Buffer::allocate(capacity)), len: 0, capacity, home }
     }
 
@@ -177,7 +173,7 @@ impl Drop for Buffer {
     fn drop(&mut self) {
         Gauge::AllocatedBytes.resize(bytes_outside_heap(self.capacity), 0);
         match class_of(self.capacity) {
-            Some(class) if self.home.as_ref().is_some_and(|home| home.lock().put(class, self.memory)) => {}
+            Some(class) if self.home.as_ref().is_some_and(|home| home.put(class, self.memory)) => {}
             // SAFETY: the memory was allocated with this capacity and has no other owner.
             Some(_) => unsafe { allocator::release(self.memory, self.capacity) },
             // SAFETY: the memory came from the global allocator with this very layout.
@@ -220,134 +216,6 @@ fn class_capacity(capacity: usize) -> usize {
     if class <= 1 << LARGEST_POOLED_CLASS { class } else { round_up(capacity) }
 }
 
-#[derive(Default)]
-struct Pool {
-    free: [Vec<NonNull<u8>>; LARGEST_POOLED_CLASS - SMALLEST_CLASS + 1],
-    bytes: usize,
-    max_bytes: usize,
-    /// The fewest bytes that the buffer pool has held since the last [`trim_pool`] call. That much memory went unused
-    /// the whole time, so the next call releases it.
-    min_bytes: usize,
-    /// The number of buffers that have been asked for.
-    requests: u64,
-    /// For each class, the value of `requests` when it was last asked for.
-    last_request: [u64; LARGEST_POOLED_CLASS - SMALLEST_CLASS + 1],
-}
-
-// SAFETY: the free buffers have no owner and are not tied to a thread.
-unsafe impl Send for Pool {}
-
-#[derive(Clone)]
-struct SharedPool(Arc<Mutex<Pool>>);
-
-impl SharedPool {
-    fn lock(&self) -> MutexGuard<'_, Pool> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-/// A thread's handle to its pool. The pool keeps no memory after the thread has exited.
-struct OwnPool(SharedPool);
-
-impl Drop for OwnPool {
-    fn drop(&mut self) {
-        let mut pool = self.0.lock();
-        pool.max_bytes = 0;
-        pool.shrink_to(0);
-    }
-}
-
-thread_local! {
-    static POOL: OwnPool = OwnPool(SharedPool(Arc::new(Mutex::new(Pool { max_bytes: POOL_BYTES, ..Pool::default() }))));
-}
-
-fn with_pool<T>(action: impl FnOnce(&mut Pool) -> T) -> T {
-    POOL.with(|pool| action(&mut pool.0.lock()))
-}
-
-impl Pool {
-    fn take(&mut self, class: usize) -> Option<NonNull<u8>> {
-        self.requests += 1;
-        self.last_request[class] = self.requests;
-        let memory = self.free[class].pop()?;
-        self.bytes -= 1 << (class + SMALLEST_CLASS);
-        self.min_bytes = self.min_bytes.min(self.bytes);
-        Some(memory)
-    }
-
-    /// Keeps a buffer's memory for reuse. Returns false if it does not fit.
-    fn put(&mut self, class: usize, memory: NonNull<u8>) -> bool {
-        let capacity = 1 << (class + SMALLEST_CLASS);
-        // After the arenas have changed their block size, the old blocks would otherwise fill the pool.
-        while self.bytes + capacity > self.max_bytes
-            && let Some(idle) = self.idler_class(class)
-        {
-            self.release_one(idle);
-        }
-        let fits = self.bytes + capacity <= self.max_bytes;
-        if fits {
-            self.bytes += capacity;
-            self.free[class].push(memory);
-        }
-        fits
-    }
-
-    /// Returns memory to the OS until the pool holds at most `bytes`.
-    fn shrink_to(&mut self, bytes: usize) {
-        for class in (0..self.free.len()).rev() {
-            while self.bytes > bytes && !self.free[class].is_empty() {
-                self.release_one(class);
-            }
-        }
-    }
-
-    fn release_one(&mut self, class: usize) {
-        let memory = self.free[class].pop().expect("the class has a free buffer");
-        let capacity = 1 << (class + SMALLEST_CLASS);
-        self.bytes -= capacity;
-        self.min_bytes = self.min_bytes.min(self.bytes);
-        // SAFETY: pooled memory was taken for its class's capacity and has no other owner.
-        unsafe { allocator::release(memory, capacity) }
-    }
-
-    /// Returns a class with free buffers that has not been asked for since long before `class` last was.
-    fn idler_class(&self, class: usize) -> Option<usize> {
-        let is_idler = |other: &usize| self.last_request[*other] + IDLE_CLASS_REQUESTS < self.last_request[class];
-        (0..self.free.len()).rev().filter(is_idler).find(|other| !self.free[*other].is_empty())
-    }
-}
-
-/// Returns the most bytes of free buffers that this core keeps for reuse.
-#[inline]
-pub fn pool_limit() -> usize {
-    with_pool(|pool| pool.max_bytes)
-}
-
-/// Limits this core's pool of free buffers to `bytes`, and returns any excess to the OS.
-#[inline]
-pub fn set_pool_limit(bytes: usize) {
-    with_pool(|pool| {
-        pool.max_bytes = bytes.min(POOL_BYTES);
-        pool.shrink_to(pool.max_bytes);
-    });
-}
-
-/// Shrinks this core's pool of free buffers, returning to the OS the memory that has gone unused since the previous
-/// call.
-#[inline]
-pub fn trim_pool() {
-    with_pool(|pool| {
-        pool.shrink_to(pool.bytes - pool.min_bytes);
-        pool.min_bytes = pool.bytes;
-    });
-}
-
-/// Returns the total size in bytes of the free buffers that this core keeps for reuse.
-#[cfg(test)]
-pub(crate) fn pooled_bytes() -> usize {
-    with_pool(|pool| pool.bytes)
-}
-
 fn class_of(capacity: usize) -> Option<usize> {
     let pooled = capacity.is_power_of_two() && capacity <= 1 << LARGEST_POOLED_CLASS;
     pooled.then(|| capacity.trailing_zeros() as usize - SMALLEST_CLASS)
@@ -355,6 +223,7 @@ fn class_of(capacity: usize) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
+    use super::pool::{POOL_BYTES, pooled_bytes};
     use super::*;
 
     #[test]

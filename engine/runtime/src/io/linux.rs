@@ -17,6 +17,7 @@ mod helper_threads;
 mod locked_memory;
 mod net;
 mod options;
+mod page_thread;
 mod reactor;
 mod remote_waker;
 mod scheduler;
@@ -52,6 +53,7 @@ pub(super) use file::unshared_len;
 pub use helper_threads::{set_helper_cpus, spawn_background_thread};
 pub use net::{DetachedLinuxStream, LinuxListener, LinuxStream};
 pub use options::{DirectIo, IoBackend, IoOptions};
+pub(super) use page_thread::use_page_thread;
 pub use start::{CoreSpec, StartError, check_io_uring, check_locked_memory, run};
 
 /// Reads the same monotonic clock as [`super::Io::now`], for threads that have no `Io` handle.

@@ -437,6 +437,30 @@ impl Io {
         self.1.zero_copy.get_or_init(|| Rc::new(ZeroCopy::new(min_bytes, budget, by_address, self.stats().clone())));
     }
 
+    /// Lets a helper thread populate this core's arena blocks of `block_bytes`, and release its unused buffers. The
+    /// core must call [`buffer::trim_pool`] periodically. Does nothing in the simulation, which has only one thread.
+    pub fn use_page_thread(&self, block_bytes: usize) {
+        if !self.is_simulated() {
+            linux::use_page_thread(block_bytes);
+        }
+    }
+
+    /// Like [`BytesMut::reserve`], for a buffer that a socket is read into. On a shard, large buffers are reused.
+    #[inline]
+    pub fn reserve_for_read(&self, buffer: &mut BytesMut, additional: usize) {
+        let capacity = buffer.len() + additional;
+        // A buffer that grows in small steps needs the doubling of `reserve`, or it would be copied at every step.
+        let may_move = capacity > buffer.capacity() && buffer.len() <= additional;
+        if may_move
+            && buffer::receive::POOLED_RECEIVE_BYTES.contains(&capacity)
+            && let Some(mut pooled) = buffer::pool::take_receive_buffer(capacity)
+        {
+            pooled.extend_from_slice(buffer);
+            *buffer = pooled;
+        }
+        buffer.reserve(additional);
+    }
+
     /// Listens on `address`. Port 0 selects a free port.
     pub async fn listen(&self, address: SocketAddr) -> io::Result<Listener> {
         let backend = match &self.0 {

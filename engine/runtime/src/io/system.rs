@@ -85,6 +85,26 @@ pub(super) fn page_bytes() -> u64 {
     u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).expect("Linux always reports its page size")
 }
 
+/// Returns the NUMA node on which the current thread runs, or 0 if that is unknown.
+pub(super) fn numa_node() -> u32 {
+    let mut node: libc::c_uint = 0;
+    let unused = std::ptr::null_mut::<libc::c_uint>();
+    // SAFETY: `node` is valid for the write, and the other two results are not requested.
+    unsafe { libc::syscall(libc::SYS_getcpu, unused, &raw mut node, unused) };
+    node
+}
+
+/// Makes the current thread take new pages from the NUMA node `node` while that node has any. Returns false if the
+/// kernel or a seccomp filter refuses.
+pub(super) fn prefer_numa_node(node: u32) -> bool {
+    const MPOL_PREFERRED: libc::c_long = 1;
+    let Some(mask) = libc::c_ulong::checked_shl(1, node) else { return false };
+    // The kernel reads one bit less than it is told.
+    let bits = libc::c_ulong::from(libc::c_ulong::BITS + 1);
+    // SAFETY: the kernel reads only `mask`.
+    unsafe { libc::syscall(libc::SYS_set_mempolicy, MPOL_PREFERRED, &raw const mask, bits) == 0 }
+}
+
 /// Returns the number that the kernel would give to the next new file descriptor.
 pub(super) fn lowest_free_descriptor() -> io::Result<i32> {
     eventfd().map(|event| event.as_raw_fd())

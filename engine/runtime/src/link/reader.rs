@@ -114,7 +114,8 @@ impl<'a> FrameReader<'a> {
         }
         // The read that completes a large body can also deliver the next header.
         let limit = bytes + if self.may_read_ahead && !self.expects_small_frame { HEADER_BYTES } else { 0 };
-        let mut body = BytesMut::with_capacity(limit.min(MAX_PREALLOCATED_BYTES));
+        let mut body = BytesMut::new();
+        self.io.reserve_for_read(&mut body, limit.min(MAX_PREALLOCATED_BYTES));
         body.extend_from_slice(&self.buffer);
         self.buffer.clear();
         while body.len() < bytes {

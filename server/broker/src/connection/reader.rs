@@ -270,7 +270,7 @@ impl<'a> FrameReader<'a> {
         // Several short reads share a small buffer.
         let min = *limits::READ_BYTES.start();
         if wanted > min || self.buffer.capacity() - self.buffer.len() < wanted.min(min / 3) {
-            self.buffer.reserve(wanted);
+            io.reserve_for_read(&mut self.buffer, wanted);
             self.is_buffer_large |= self.buffer.capacity() > min;
         }
         let capacity = (self.buffer.capacity() - self.buffer.len()).min(max);

@@ -37,17 +37,29 @@ pub(super) fn allocate(size: usize) -> NonNull<u8> {
         "the block size must be a power of two no larger than a mapping"
     );
     let class = size.trailing_zeros() as usize;
-    let mut free = FREE.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(Block(memory)) = free[class].pop() {
+    let reused = FREE.lock().unwrap_or_else(PoisonError::into_inner)[class].pop();
+    if let Some(Block(memory)) = reused {
         return memory;
     }
+    // Mapping can block, so it must not hold the lock that all cores share.
     let Some(first) = NonNull::new(map(size)) else {
-        drop(free);
         handle_alloc_error(Layout::from_size_align(size, 1).expect("an alignment of 1 is always valid"))
     };
+    let mut free = FREE.lock().unwrap_or_else(PoisonError::into_inner);
     // SAFETY: every block lies within the new mapping.
     free[class].extend((1..MAPPING_BYTES / size).rev().map(|at| Block(unsafe { first.add(at * size) })));
     first
+}
+
+/// Like [`allocate`], but makes the kernel provide the pages now, so that writing to the block causes no page fault.
+pub(super) fn allocate_populated(size: usize) -> NonNull<u8> {
+    let memory = allocate(size);
+    // `MADV_POPULATE_WRITE` would hold the lock of the whole address space, and so block `mmap` on every core.
+    for offset in (0..size).step_by(page_bytes() as usize) {
+        // SAFETY: the byte lies within the block, which has no other owner yet.
+        unsafe { memory.add(offset).write_volatile(0) };
+    }
+    memory
 }
 
 /// Frees a block that [`allocate`] returned for the same `size`.

@@ -5,9 +5,6 @@
 //! written to disk, cached and sent to consumers without another copy. A block returns to the buffer pool when its last
 //! reference is dropped. The blocks of an arena normally have the same size, so any free block can serve any writer.
 //!
-//! The first write to a huge page makes the kernel clear all of it, which takes milliseconds in a virtual machine. At low
-//! write rates, where huge pages save little, new blocks are therefore just too small to get one.
-//!
 //! Invariants: the regions, the frozen bytes and the unused ranges of a block never overlap. Bytes that have been shared
 //! never change.
 
@@ -24,10 +21,6 @@ use crate::memory::{MemoryBudget, Permit};
 
 /// The size of a block is at most the core's memory divided by this number.
 const MIN_BLOCKS_PER_CORE: u64 = 128;
-/// The write rate in bytes per second from which new blocks are huge pages. They remain so down to half of it.
-const MIN_HUGE_PAGE_RATE: u64 = 64 << 20;
-/// The size of new blocks below that rate.
-const SMALL_BLOCK_BYTES: usize = 1 << (LARGEST_POOLED_CLASS - 1);
 /// Maximum number of unused ranges that an arena remembers. The oldest is forgotten first.
 const MAX_PARTLY_USED: usize = 32;
 
@@ -72,8 +65,6 @@ pub struct Arena(Rc<Inner>);
 
 struct Inner {
     block_bytes: usize,
-    /// True while new blocks have at most [`SMALL_BLOCK_BYTES`].
-    is_slow: Cell<bool>,
     next_number: Cell<u64>,
     /// The unused ranges of blocks, oldest first. The references are weak, so an idle arena holds no memory.
     partly_used: RefCell<Vec<(Weak<Block>, Range<usize>)>>,
@@ -119,7 +110,6 @@ impl Arena {
             1 << (memory_bytes / MIN_BLOCKS_PER_CORE).clamp(BLOCK as u64, 1 << LARGEST_POOLED_CLASS).ilog2();
         Arena(Rc::new(Inner {
             block_bytes,
-            is_slow: Cell::new(false),
             next_number: Cell::new(0),
             partly_used: RefCell::default(),
             budget: RefCell::default(),
@@ -150,14 +140,7 @@ impl Arena {
         self.0.oversized.borrow_mut().retain(|block| !numbers.contains(&block.number));
     }
 
-    /// Chooses the size of new blocks for a core that writes `bytes_per_second`.
-    #[inline]
-    pub fn set_write_rate(&self, bytes_per_second: u64) {
-        let threshold = if self.0.is_slow.get() { MIN_HUGE_PAGE_RATE } else { MIN_HUGE_PAGE_RATE / 2 };
-        self.0.is_slow.set(bytes_per_second < threshold);
-    }
-
-    /// Returns the largest size of an ordinary block in bytes.
+    /// Returns the size of an ordinary block in bytes.
     #[inline]
     pub fn block_bytes(&self) -> usize {
         self.0.block_bytes
@@ -215,8 +198,7 @@ impl Arena {
             }
         }
         let number = self.0.next_number.replace(self.0.next_number.get() + 1);
-        let max_bytes = if self.0.is_slow.get() { SMALL_BLOCK_BYTES } else { usize::MAX };
-        let buffer = Buffer::with_capacity(bytes.max(self.0.block_bytes.min(max_bytes)));
+        let buffer = Buffer::with_capacity(bytes.max(self.0.block_bytes));
         let budget = self.0.budget.borrow();
         let permit = budget.as_ref().filter(|budget| buffer.capacity > budget.oversized_bytes()).map(|budget| {
             let permit = budget.allowance().force(buffer.capacity);
@@ -371,16 +353,6 @@ mod tests {
         assert!(frozen.iter().enumerate().all(|(number, bytes)| bytes.iter().all(|byte| *byte == number as u8)));
         drop(pins);
         assert_eq!(arena.pinned_bytes(), 0);
-    }
-
-    #[test]
-    fn blocks_are_huge_pages_only_at_high_rates() {
-        let arena = Arena::new(1 << 30);
-        let sizes = [10, 40, 70, 40, 10].map(|mib| {
-            arena.set_write_rate(mib << 20);
-            arena.take(1).block_id().bytes >> 20
-        });
-        assert_eq!(sizes, [1, 1, 2, 2, 1]);
     }
 
     #[test]

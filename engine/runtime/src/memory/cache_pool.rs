@@ -25,6 +25,8 @@ pub struct CacheUsage {
     pub min_budget: usize,
     /// The memory that the shard's tails hold.
     pub used: usize,
+    /// The free blocks that the shard keeps after a deletion. They keep a budget, but take none from other shards.
+    pub retained: usize,
 }
 
 /// The answer to [`CachePool::update`].
@@ -82,7 +84,8 @@ impl CachePool {
         let others = members.iter().map(|member| member.budget).sum::<usize>() - members[shard].budget;
         let free = capacity.saturating_sub(others);
         // A shard whose contribution has fallen loses only that difference, and then by the rule for the largest budget.
-        members[shard].budget = wanted.min(free.max(members[shard].budget)).max(usage.min_budget);
+        let kept = (usage.used + usage.retained).min(members[shard].budget);
+        members[shard].budget = wanted.min(free.max(members[shard].budget)).max(kept).max(usage.min_budget);
         let mut excess = (others + members[shard].budget).saturating_sub(capacity);
         while excess > 0
             && let Some(largest) = largest(&mut members)
@@ -93,7 +96,8 @@ impl CachePool {
             excess -= taken;
         }
         let own = members[shard].budget;
-        let may_lose_step = |it: &&mut Member| it.budget > own + 2 * step && it.usage.used <= it.budget + step;
+        let may_lose_step =
+            |it: &&mut Member| it.budget > own + 2 * step && it.usage.used + it.usage.retained <= it.budget + step;
         if own < wanted
             && let Some(largest) = largest(&mut members).filter(may_lose_step)
         {
@@ -142,6 +146,7 @@ mod tests {
                     let budget = self.pool.update(shard, *usage).budget;
                     assert!(budget >= usage.min_budget);
                     usage.used = if busy.contains(&shard) { budget } else { usage.used.min(budget) };
+                    usage.retained = usage.retained.min(budget - usage.used);
                 }
             }
             let used: Vec<usize> = self.usage.iter().map(|usage| usage.used).collect();
@@ -151,8 +156,20 @@ mod tests {
     }
 
     #[test]
+    fn retained_blocks_keep_a_budget_but_take_none() {
+        let usage = vec![CacheUsage { contribution: 1600, min_budget: 500, ..CacheUsage::default() }; 2];
+        let mut node = Node { pool: CachePool::new(2), usage };
+        let full = node.run(&[0])[0];
+        node.usage[0].used = 0;
+        node.usage[0].retained = full;
+        assert_eq!(node.pool.update(0, node.usage[0]).budget, full);
+        let used = node.run(&[1])[1];
+        assert!(used >= 1400 && used + node.pool.update(0, node.usage[0]).budget <= 3200, "{used}");
+    }
+
+    #[test]
     fn busy_shards_share_what_idle_shards_do_not_need() {
-        let usage = vec![CacheUsage { contribution: 1600, min_budget: 500, used: 0 }; 8];
+        let usage = vec![CacheUsage { contribution: 1600, min_budget: 500, ..CacheUsage::default() }; 8];
         let mut node = Node { pool: CachePool::new(8), usage };
         assert_eq!(node.run(&[0])[0], 8 * 1600 - 7 * 500);
         let used = node.run(&[1]);

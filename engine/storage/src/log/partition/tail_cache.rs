@@ -98,8 +98,7 @@ impl CachedBuffer {
 /// budget.
 pub(crate) struct TailCache {
     held: VecDeque<CachedBuffer>,
-    /// The number of entries of `held` in each block.
-    blocks: BTreeMap<BlockId, usize>,
+    blocks: ChargedBlocks,
     chunk_overhead: usize,
     last_number: u64,
     bytes: usize,
@@ -109,7 +108,14 @@ pub(crate) struct TailCache {
 impl TailCache {
     /// Creates an empty cache limited to `budget` bytes, which charges `chunk_overhead` bytes of bookkeeping per chunk.
     pub(crate) fn new(budget: usize, chunk_overhead: usize) -> TailCache {
-        TailCache { held: VecDeque::new(), blocks: BTreeMap::new(), chunk_overhead, last_number: 0, bytes: 0, budget }
+        TailCache {
+            held: VecDeque::new(),
+            blocks: ChargedBlocks::default(),
+            chunk_overhead,
+            last_number: 0,
+            bytes: 0,
+            budget,
+        }
     }
 
     /// Returns the bytes currently charged to the cache.
@@ -137,12 +143,7 @@ impl TailCache {
     }
 
     fn enqueue(&mut self, held: CachedBuffer) {
-        if let Some(block) = held.block {
-            let buffers = self.blocks.entry(block).or_default();
-            self.bytes += if *buffers == 0 { block.bytes } else { 0 };
-            *buffers += 1;
-        }
-        self.bytes += held.bytes;
+        self.bytes += held.bytes + self.blocks.enter(held.block);
         self.last_number += 1;
         self.held.push_back(CachedBuffer { number: self.last_number, ..held });
     }
@@ -156,7 +157,7 @@ impl TailCache {
                 break;
             }
             let held = self.held.pop_front().expect("eviction must not visit more buffers than the cache holds");
-            self.bytes -= held.bytes + leave_block(&mut self.blocks, held.block);
+            self.bytes -= held.bytes + self.blocks.leave(held.block);
             let left = self.held.len();
             self.try_release(held, &log_of);
             if planted!(EvictionStopsAtPinned) && self.held.len() > left {
@@ -169,9 +170,14 @@ impl TailCache {
         before.saturating_sub(self.bytes)
     }
 
+    /// Returns the total size of the cached blocks that have exactly `bytes`.
+    pub(crate) fn bytes_in_blocks_of(&self, bytes: usize) -> usize {
+        self.blocks.bytes_by_size.get(&bytes).copied().unwrap_or(0)
+    }
+
     /// Returns the total size of the cached blocks that are larger than `bytes`.
     pub(crate) fn bytes_in_blocks_above(&self, bytes: usize) -> usize {
-        self.blocks.keys().map(|block| block.bytes).filter(|size| *size > bytes).sum()
+        self.blocks.bytes_by_size.iter().filter(|(size, _)| **size > bytes).map(|(_, total)| total).sum()
     }
 
     /// Evicts the buffers in blocks that are larger than `bytes`, whatever their age, unless they are pinned.
@@ -182,7 +188,7 @@ impl TailCache {
         for index in (0..self.held.len()).rev() {
             if self.held[index].block.is_some_and(|block| block.bytes > bytes) {
                 let held = self.held.remove(index).expect("the index is within the queue");
-                self.bytes -= held.bytes + leave_block(&mut self.blocks, held.block);
+                self.bytes -= held.bytes + self.blocks.leave(held.block);
                 self.try_release(held, &log_of);
             }
         }
@@ -208,7 +214,7 @@ impl TailCache {
             visited += 1 + held.chunks.len();
             held.chunks.retain(|chunk_ref| !is_deleted(chunk_ref.id));
             if held.chunks.is_empty() {
-                self.bytes -= std::mem::take(&mut held.bytes) + leave_block(&mut self.blocks, held.block.take());
+                self.bytes -= std::mem::take(&mut held.bytes) + self.blocks.leave(held.block.take());
             }
         }
         self.held.retain(|held| !held.chunks.is_empty());
@@ -260,16 +266,44 @@ impl TailCache {
     }
 }
 
-/// Counts one buffer fewer in `block`. Returns the size of the block if that was its last buffer, and otherwise 0.
-fn leave_block(blocks: &mut BTreeMap<BlockId, usize>, block: Option<BlockId>) -> usize {
-    let Some(block) = block else { return 0 };
-    let buffers = blocks.get_mut(&block).expect("the block of a cached buffer must be charged");
-    *buffers -= 1;
-    if *buffers > 0 {
-        return 0;
+/// The arena blocks that the cache is charged for.
+#[derive(Default)]
+struct ChargedBlocks {
+    /// The number of cached buffers in each block.
+    buffers: BTreeMap<BlockId, usize>,
+    /// The total size of the blocks of each size. No value is 0.
+    bytes_by_size: BTreeMap<usize, usize>,
+}
+
+impl ChargedBlocks {
+    /// Counts one more buffer in `block`. Returns the size of the block if that is its first buffer, and otherwise 0.
+    fn enter(&mut self, block: Option<BlockId>) -> usize {
+        let Some(block) = block else { return 0 };
+        let buffers = self.buffers.entry(block).or_default();
+        *buffers += 1;
+        if *buffers > 1 {
+            return 0;
+        }
+        *self.bytes_by_size.entry(block.bytes).or_default() += block.bytes;
+        block.bytes
     }
-    blocks.remove(&block);
-    block.bytes
+
+    /// Counts one buffer fewer in `block`. Returns the size of the block if that was its last buffer, and otherwise 0.
+    fn leave(&mut self, block: Option<BlockId>) -> usize {
+        let Some(block) = block else { return 0 };
+        let buffers = self.buffers.get_mut(&block).expect("the block of a cached buffer must be charged");
+        *buffers -= 1;
+        if *buffers > 0 {
+            return 0;
+        }
+        self.buffers.remove(&block);
+        let total = self.bytes_by_size.get_mut(&block.bytes).expect("the size of a charged block must be counted");
+        *total -= block.bytes;
+        if *total == 0 {
+            self.bytes_by_size.remove(&block.bytes);
+        }
+        block.bytes
+    }
 }
 
 #[cfg(test)]

@@ -460,6 +460,7 @@ impl Housekeeper {
             self.store.tails.evict_removed_tails().await;
         }
         self.store.tails.evict_all().await;
+        self.store.tails.release_expired_blocks().await;
         if self.context.io.now() >= *next_trim {
             *next_trim = self.context.io.now() + POOL_TRIM_INTERVAL;
             trim_pool();

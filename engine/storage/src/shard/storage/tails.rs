@@ -4,6 +4,9 @@
 //! Invariant: a batch is never evicted before it is written to its segment. After that, it is evicted as needed to stay
 //! within the cache budget. That budget comes from the node's [pool](engine_runtime::memory::CachePool), and
 //! shrinks while the node's [allowance](engine_runtime::memory::Allowance) is in use.
+//!
+//! After a deletion, the freed arena blocks are *retained*: they stay in the buffer pool for new batches, and count
+//! against the cache budget. They give way before any cached batch does.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -12,7 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use engine_runtime::io::Instant;
 use engine_runtime::io::buffer::arena::BlockId;
-use engine_runtime::io::buffer::{pool_limit, set_pool_limit};
+use engine_runtime::io::buffer::{pool_limit, set_block_budget, set_pool_limit};
 use engine_runtime::limits::TAIL_EVICTION_BATCH;
 use engine_runtime::memory::{CacheGrant, CacheUsage, Class as Memory, Reservation};
 use futures_lite::future::or;
@@ -35,6 +38,8 @@ const MAX_SHRINK_TIME: Duration = Duration::from_secs(1);
 const UPDATE_INTERVAL: Duration = Duration::from_millis(10);
 /// How often every shard reports its contribution while the pool has loans.
 const LOAN_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long the blocks of deleted partitions are retained.
+const RETAINED_BLOCKS_TIME: Duration = Duration::from_secs(60);
 
 /// Manages the memory of a shard's log tails. A tail is a log's most recent batches, which are kept in memory.
 ///
@@ -50,6 +55,12 @@ pub(crate) struct Tails {
     reservations: RefCell<[Reservation; 2]>,
     /// The latest answer of the node's pool, and its time.
     grant: Cell<(CacheGrant, Instant)>,
+    /// The bytes of the cached and the retained blocks together, which the buffer pool knows as its block budget.
+    block_budget: Cell<usize>,
+    /// The bytes of the retained blocks.
+    retained: Cell<usize>,
+    /// When the retained blocks expire.
+    retained_until: Cell<Instant>,
 }
 
 impl Tails {
@@ -58,6 +69,9 @@ impl Tails {
             context: context.clone(),
             cache: RefCell::new(TailCache::new(0, CHUNK_OVERHEAD_BYTES)),
             grant: Cell::default(),
+            block_budget: Cell::default(),
+            retained: Cell::default(),
+            retained_until: Cell::default(),
             undrained: UndrainedTotal::default(),
             max_undrained: context.memory_budget.limit(Memory::Undrained),
             reservations: RefCell::new(
@@ -111,6 +125,7 @@ impl Tails {
                 confirmed_at = io.now();
                 continue;
             }
+            self.retain_at_most(0);
             set_pool_limit(pool_bytes.min(self.left_by_allowance().saturating_sub(self.grant.get().0.budget)));
             trim_disk_reads();
             self.evict_oversized();
@@ -148,6 +163,7 @@ impl Tails {
             contribution: self.context.memory_budget.bytes_for_tails(),
             min_budget: self.max_undrained.max(self.undrained.bytes()),
             used: self.cached_bytes() + self.bypass_bytes(),
+            retained: self.retained.get(),
         };
         let grant = self.context.cache_pool.update(self.context.number, usage);
         self.grant.set((grant, self.context.io.coarse_now()));
@@ -202,7 +218,37 @@ impl Tails {
         let evicted = cache.evict(max_buffers, |id| partitions.get(&id).map(|partition| partition.log.clone()));
         self.context.io.stats().housekeeping.evicted_bytes.add(evicted as u64);
         drop(cache);
+        self.retain_at_most(self.retained.get());
         self.update_tail_memory();
+    }
+
+    /// Retains up to `max_bytes` of the blocks that have left the cache, as far as the budget allows, and tells the
+    /// buffer pool. A block that has entered the cache replaces a retained one.
+    fn retain_at_most(&self, max_bytes: usize) {
+        let cached = self.cache.borrow().bytes_in_blocks_of(self.context.journal.arena().block_bytes());
+        let mut retained = max_bytes.min(self.block_budget.get().saturating_sub(cached));
+        if retained > 0 {
+            let budget = self.grant.get().0.budget.min(self.left_by_allowance());
+            retained = retained.min(budget.saturating_sub(self.cached_bytes() + self.bypass_bytes()));
+        }
+        self.retained.set(retained);
+        if self.block_budget.replace(cached + retained) != cached + retained {
+            set_block_budget(cached + retained);
+        }
+    }
+
+    /// Releases the retained blocks once they have expired. Yields after each block.
+    pub(super) async fn release_expired_blocks(&self) {
+        if self.retained.get() == 0 {
+            return;
+        }
+        while self.retained.get() > 0 && self.context.io.now() >= self.retained_until.get() {
+            self.retain_at_most(self.retained.get().saturating_sub(self.context.journal.arena().block_bytes()));
+            self.context.io.yield_now().await;
+        }
+        // An idle shard has no other occasion to learn that its budget has fallen, or to give it up.
+        self.update_grant();
+        self.retain_at_most(self.retained.get());
     }
 
     /// Evicts after the cache has grown from `bytes_before`. The work is proportional to the growth, so eviction keeps
@@ -214,6 +260,7 @@ impl Tails {
     /// Shrinks the cache of recent batches to its memory budget by calling [`Self::evict`] repeatedly, yielding in
     /// between. Gives up once every cached buffer has been examined.
     pub(super) async fn evict_all(&self) {
+        self.retain_at_most(self.retained.get());
         let mut left = self.cache.borrow().len();
         while left > 0 {
             self.evict(TAIL_EVICTION_BATCH);
@@ -236,6 +283,8 @@ impl Tails {
                 let is_removed = |id| !partitions.contains_key(&id);
                 self.cache.borrow_mut().purge_deleted(next, MAX_CHUNKS_PER_SLICE, is_removed)
             };
+            self.retained_until.set(self.context.io.now() + RETAINED_BLOCKS_TIME);
+            self.retain_at_most(usize::MAX);
             self.context.io.yield_now().await;
         }
     }

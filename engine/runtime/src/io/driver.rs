@@ -65,8 +65,8 @@ impl Driver {
     ///
     /// # Errors
     /// ENOSYS or EPERM if io_uring is disabled, or EINVAL if the kernel is too old.
-    pub(super) fn uring(entries: u32, completions: u32, max_operations: usize, cpu: Option<usize>) -> io::Result<Self> {
-        Ring::new(entries, completions, max_operations, cpu).map(Kernel::Ring).map(Driver::new)
+    pub(super) fn uring(entries: u32, completions: u32, max_operations: usize, cpus: &[usize]) -> io::Result<Self> {
+        Ring::new(entries, completions, max_operations, cpus).map(Kernel::Ring).map(Driver::new)
     }
 
     /// Creates a driver that makes no io_uring call. Its file threads run on `cpus`, or on the CPUs of the current

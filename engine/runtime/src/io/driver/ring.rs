@@ -65,11 +65,11 @@ fn max_in_flight(kind: Kind, max_operations: usize) -> usize {
 }
 
 impl Ring {
-    /// Creates a ring for the current thread, with its kernel workers pinned to `cpu`.
+    /// Creates a ring for the current thread, with its kernel workers restricted to `cpus` unless that is empty.
     ///
     /// # Errors
     /// ENOSYS or EPERM if io_uring is disabled, or EINVAL if the kernel is too old.
-    pub(super) fn new(entries: u32, completions: u32, max_operations: usize, cpu: Option<usize>) -> io::Result<Ring> {
+    pub(super) fn new(entries: u32, completions: u32, max_operations: usize, cpus: &[usize]) -> io::Result<Ring> {
         let ring: IoUring = IoUring::builder()
             .setup_single_issuer()
             .setup_defer_taskrun()
@@ -81,8 +81,8 @@ impl Ring {
             .build(entries)?;
         let submitter = ring.submitter();
         submitter.register_iowq_max_workers(&mut MAX_KERNEL_WORKERS.clone())?;
-        if let Some(cpu) = cpu {
-            submitter.register_iowq_aff(&system::cpu_set(&[cpu]))?;
+        if !cpus.is_empty() {
+            submitter.register_iowq_aff(&system::cpu_set(cpus))?;
         }
         let mut probe = Probe::new();
         submitter.register_probe(&mut probe)?;

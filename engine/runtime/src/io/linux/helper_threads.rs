@@ -28,8 +28,9 @@ pub(super) fn move_to_helper_cpus() {
     }
 }
 
-/// Returns the CPUs for the file threads of a core that is pinned to `cpu`: that CPU and the helper CPUs. The helper
-/// CPUs alone may be too few for the work of all cores. An empty list means the CPUs of the core's thread.
+/// Returns the CPUs for the file threads or io_uring workers of a core that is pinned to `cpu`: that CPU and the helper
+/// CPUs. The helper CPUs alone may be too few for the work of all cores. An empty list means the CPUs of the core's
+/// thread.
 pub(super) fn file_thread_cpus(cpu: Option<usize>) -> Vec<usize> {
     HELPER_CPUS.get().into_iter().flatten().copied().chain(cpu).collect()
 }

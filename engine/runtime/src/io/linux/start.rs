@@ -360,7 +360,8 @@ fn pin(setup: &CoreThreadArgs) -> Result<(), StartError> {
 }
 
 fn make_ring(core: usize, spec: &CoreSpec) -> Result<Driver, StartError> {
-    let ring = Driver::uring(spec.submission_entries, spec.completion_entries, spec.max_operations as usize, spec.cpu);
+    let cpus = if spec.cpu.is_some() { file_thread_cpus(spec.cpu) } else { Vec::new() };
+    let ring = Driver::uring(spec.submission_entries, spec.completion_entries, spec.max_operations as usize, &cpus);
     ring.map_err(|error| match error.raw_os_error() {
         Some(libc::ENOSYS | libc::EPERM | libc::EACCES) => StartError::Forbidden(error),
         Some(libc::EINVAL) => StartError::Kernel(error),

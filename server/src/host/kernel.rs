@@ -12,9 +12,18 @@ pub(super) fn governor_path(cpu: usize) -> String {
 /// Returns true if the broker gets huge pages in the system-wide `mode`. Before Linux 6.18, the engine turns them off
 /// in the mode `always`, because it cannot restrict them to its buffers.
 pub(super) fn grants_huge_pages(host: &Host, mode: &str) -> bool {
+    mode == "madvise" || (mode == "always" && version(host) >= vec![6, 18])
+}
+
+/// Returns true if the mount option `lazytime` lets XFS update a file's times without blocking the writer.
+pub(super) fn has_nonblocking_lazytime(host: &Host) -> bool {
+    version(host) >= vec![7, 0]
+}
+
+/// Returns the numbers of the kernel's version. The result is empty if the version is unknown.
+fn version(host: &Host) -> Vec<u32> {
     let release = host.read("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let version: Vec<u32> = release.split(['.', '-']).map_while(|part| part.parse().ok()).collect();
-    mode == "madvise" || (mode == "always" && version >= vec![6, 18])
+    release.split(['.', '-']).map_while(|part| part.parse().ok()).collect()
 }
 
 /// Returns true if the kernel may swap the process out before memory is nearly exhausted.

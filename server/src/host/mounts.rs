@@ -67,6 +67,16 @@ pub(super) fn storage_dirs(settings: &Settings) -> Vec<PathBuf> {
     dirs
 }
 
+/// Returns the directories that hold the journals of the shards.
+pub(super) fn journal_dirs(settings: &Settings) -> &[PathBuf] {
+    match &settings.journal_location {
+        JournalLocation::Separate(dir) => std::slice::from_ref(dir),
+        JournalLocation::DataDirs | JournalLocation::Retiring(_) => {
+            &settings.data_dirs[..settings.data_dirs.len() - settings.retired_dirs]
+        }
+    }
+}
+
 /// Returns each disk of [`storage_dirs`] once.
 pub(super) fn storage_disks(host: &Host, settings: &Settings) -> Vec<Device> {
     let mounts = storage_dirs(settings).into_iter().filter_map(|dir| Mount::of(host, &dir));

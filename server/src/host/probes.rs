@@ -13,7 +13,7 @@ use engine_runtime::io::linux::{self, DirectIo, IoBackend};
 
 use super::checks::{self, Finding, Outcome, Verdict, fail, pass, warn};
 use super::mounts::{self, Mount};
-use super::{Host, cgroup, cpus, kernel, tuning};
+use super::{Host, cgroup, cpus, journal_writes, kernel, tuning};
 use crate::config::Settings;
 use crate::cores::{CorePlan, Topology};
 
@@ -43,6 +43,7 @@ pub(crate) fn examine(host: &Host, settings: &Settings, interfaces: &[String]) -
         findings.push(Finding::new("access", access(host, &dir, is_journal_dir)));
         findings.push(Finding::new("direct I/O", direct_io(host, &dir, settings.direct_io)));
     }
+    findings.extend(journal_writes::examine(host, settings));
     findings.extend(checks::performance(host, settings, &cores, &nics));
     findings.push(Finding::new("irqbalance", irqbalance(host)));
     findings.push(Finding::new("clock sync", clock_sync()));
@@ -145,7 +146,7 @@ fn access(host: &Host, dir: &Path, is_journal_dir: bool) -> Outcome {
     pass(format!("this user can {} {}", if exists { "write to" } else { "create" }, dir.display()))
 }
 
-/// Decides by the type of the filesystem, because a test would have to create a file.
+/// Decides by the type of the filesystem, because a filesystem may accept `O_DIRECT` and still use the page cache.
 fn direct_io(host: &Host, dir: &Path, requested: DirectIo) -> Outcome {
     if requested == DirectIo::Off {
         return pass(format!("off for {}, as --direct-io requests", dir.display()));

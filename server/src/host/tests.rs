@@ -16,7 +16,7 @@ use super::checks::{self, Finding};
 use super::kernel::{HUGE_PAGES, SWAPPINESS, governor_path};
 use super::probes::{self, DiskSpeed};
 use super::tuning::TuningPlan;
-use super::{Host, cgroup, cpus};
+use super::{Host, cgroup, cpus, journal_writes};
 use crate::cli::Cli;
 use crate::config::Settings;
 use crate::cores::CoreList;
@@ -163,7 +163,7 @@ impl Machine {
     /// Returns the findings that do not depend on the real kernel.
     fn findings(&self, flags: &str) -> Vec<Finding> {
         let mut findings = probes::examine(&self.0, &settings(flags), &[]).unwrap();
-        findings.retain(|it| !["I/O backend", "locked memory", "clock sync"].contains(&it.check));
+        findings.retain(|it| !["I/O backend", "locked memory", "journal I/O", "clock sync"].contains(&it.check));
         findings
     }
 
@@ -251,6 +251,25 @@ fn journal_directory_is_checked_through_symbolic_links() {
     machine.link("/journal", "/mnt/fast disk");
     machine.assert_problems("--journal-dir /journal", &[(Fail, "/journal is in memory")]);
     assert!(checks::has_volatile_storage(&machine.0, &settings("--journal-dir /journal")));
+}
+
+#[test]
+fn lazytime_is_advised_where_it_helps() {
+    for (release, filesystem, warns_at_startup, remedy) in [
+        ("7.0.1", "xfs /dev/sda rw", true, "mount it with the option lazytime"),
+        ("7.0.1", "xfs /dev/sda rw,lazytime", false, "on ext4"),
+        ("6.18.0", "xfs /dev/sda rw", false, "Linux 7.0"),
+        ("7.0.1", "btrfs /dev/sda rw", false, "on ext4"),
+    ] {
+        let machine = Machine::virtual_machine();
+        machine.write("/proc/sys/kernel/osrelease", release);
+        machine.mount("4000:2", "/journal", filesystem);
+        let warnings = journal_writes::startup_warnings(&machine.0, &settings("--journal-dir /journal"));
+        assert_eq!(warnings.len(), usize::from(warns_at_startup), "{release}, {filesystem}");
+        assert!(journal_writes::startup_warnings(&machine.0, &settings("--io epoll")).is_empty());
+        let message = journal_writes::describe_hand_offs(&machine.0, Path::new("/journal"));
+        assert!(message.contains(remedy), "{message}");
+    }
 }
 
 #[test]

@@ -110,6 +110,8 @@ pub(super) struct Disk {
     pub(super) hangs_until: Instant,
     /// The mount point of the only filesystem that stalls, or `None` if all do.
     pub(super) hung_mount: Option<PathBuf>,
+    /// A file that is stalled by itself, and the end of that stall.
+    pub(super) hung_file: Option<(Inode, Instant)>,
     /// Number of disk operations submitted so far.
     pub(super) operations: u64,
     /// Sequence numbers of the operations that are scheduled to fail, and the errno to return.
@@ -143,6 +145,7 @@ impl Disk {
             written_bytes: 0,
             hangs_until: Instant::default(),
             hung_mount: None,
+            hung_file: None,
             operations: 0,
             planned: None,
             path_errors: Vec::new(),

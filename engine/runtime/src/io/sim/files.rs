@@ -292,6 +292,12 @@ impl Target {
 
     /// Returns how long this operation waits for a hanging `disk` if it is submitted at `now`, in nanoseconds.
     fn hang_ns(&self, disk: &Disk, now: u64) -> u64 {
+        if let (Target::File(file, _), Some((inode, until))) = (self, disk.hung_file)
+            && file.inode == inode
+            && until.0 > now.max(disk.hangs_until.0)
+        {
+            return until.0 - now;
+        }
         let is_affected = disk.hung_mount.as_ref().is_none_or(|mount| match self {
             Target::File(file, _) => disk.is_on(file.inode, mount),
             Target::Path(

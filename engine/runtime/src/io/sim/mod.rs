@@ -231,6 +231,12 @@ impl World {
         (disk.hangs_until, disk.hung_mount) = (self.now() + duration, Some(path.to_owned()));
     }
 
+    /// Like [`World::hang_disks`], but stalls only the file at `path`, which must exist. A node has one such file.
+    pub fn hang_file(&self, node: NodeId, path: &Path, duration: Duration) {
+        let disk = &mut self.0.disks.borrow_mut()[node.0];
+        disk.hung_file = Some((disk.resolve(path).expect("the file to stall must exist"), self.now() + duration));
+    }
+
     /// Returns the peak number of open files of the node's current or most recent process.
     pub fn max_open_files(&self, node: NodeId) -> usize {
         self.0.disks.borrow()[node.0].max_open_files

@@ -695,7 +695,7 @@ impl Partition {
                         }
                         return rejected(error);
                     }
-                    self.role.rejections.clear(producer.id);
+                    self.role.rejections.on_accepted(&incoming);
                 }
                 SequenceCheck::Reject(gap @ ErrorCode::OutOfOrderSequenceNumber) => {
                     return rejected(self.role.rejections.hold_back(&incoming).unwrap_or(gap));

@@ -99,9 +99,13 @@ impl Rejections {
         })
     }
 
-    /// Forgets that the producer has a rejected batch to resend. Called when one of its batches is accepted.
-    pub(crate) fn clear(&mut self, producer_id: i64) {
-        if let Some((.., slot)) = self.rejected.borrow_mut().0.remove(&producer_id) {
+    /// Forgets that the producer of the accepted `batch` has a rejected batch to resend, unless `batch` precedes that
+    /// one. A parked batch can be accepted after a later batch was rejected.
+    pub(crate) fn on_accepted(&mut self, batch: &IncomingBatch) {
+        let mut rejected = self.rejected.borrow_mut();
+        let Some(&(epoch, sequence, _, slot)) = rejected.0.get(&batch.producer_id) else { return };
+        if epoch != batch.epoch || batch.first_sequence >= sequence {
+            rejected.0.remove(&batch.producer_id);
             self.memory.unregister(slot, PRODUCER_ADMISSION_BYTES);
         }
     }
@@ -141,7 +145,9 @@ mod tests {
         assert!(rejections.hold_back(&batch(7, 0, 3)).is_none(), "the retry of the rejected batch must be accepted");
         assert!(rejections.hold_back(&batch(7, 1, 5)).is_none(), "a new producer epoch must not be held back");
         assert!(rejections.hold_back(&batch(8, 0, 5)).is_none());
-        rejections.clear(7);
+        rejections.on_accepted(&batch(7, 0, 2));
+        assert!(rejections.hold_back(&batch(7, 0, 5)).is_some(), "an earlier batch does not replace the retry");
+        rejections.on_accepted(&batch(7, 0, 3));
         assert!(rejections.hold_back(&batch(7, 0, 5)).is_none());
     }
 }

@@ -89,6 +89,9 @@ struct Progress {
     last_sent: Option<(i64, i64)>,
     /// The time until which the leader sends nothing to the follower, for example to back off after a rejected append.
     paused_until: Instant,
+    /// True if the follower was not ready for the last append. An acknowledgement of further records then ends the
+    /// pause, because the follower may only have been waiting for their write.
+    resumes_on_progress: bool,
     /// The follower is not added back to the ISR before this time.
     excluded_until: Instant,
     /// True if the follower has reported that it cannot store the partition.
@@ -112,6 +115,7 @@ impl Progress {
             round: 0,
             last_sent: None,
             paused_until: Instant::default(),
+            resumes_on_progress: false,
             excluded_until: Instant::default(),
             has_storage_error: false,
             lag: LagTracker::default(),
@@ -376,7 +380,14 @@ impl Leader {
     }
 
     pub(super) fn pause_follower(&mut self, broker: i32, until: Instant) {
-        self.follower(broker).into_iter().for_each(|follower| follower.paused_until = until);
+        if let Some(follower) = self.follower(broker) {
+            follower.paused_until = until;
+            follower.resumes_on_progress = false;
+        }
+    }
+
+    pub(super) fn resumes_on_progress(&self, broker: i32) -> bool {
+        self.followers.iter().any(|follower| follower.peer.broker == broker && follower.resumes_on_progress)
     }
 
     /// Updates a follower's replication progress from its response to an append.
@@ -408,6 +419,9 @@ impl Leader {
                 follower.last_sent.take_if(|_| *start < log.start && *end >= log.start);
                 assert!(*end <= log.end, "a follower acknowledged offset {end}, beyond the log end offset {}", log.end);
                 follower.has_storage_error &= follower.durable_end >= Some(*end) && *end < log.end;
+                if follower.durable_end < Some(*end) && std::mem::take(&mut follower.resumes_on_progress) {
+                    follower.paused_until = Instant::default();
+                }
                 follower.durable_end = follower.durable_end.max(Some(*end));
                 follower.update_lag(now, log.end);
                 match follower.is_in_isr {
@@ -420,6 +434,7 @@ impl Leader {
             }
             AppendResponse::Rejected(round, append_error) if *round == this_round => {
                 follower.has_storage_error = *append_error == AppendError::Storage;
+                follower.resumes_on_progress = !follower.has_storage_error;
                 follower.paused_until = now
                     + if follower.has_storage_error {
                         timeouts.retry
@@ -657,6 +672,22 @@ mod tests {
                     .into_iter()
                     .for_each(|at| leader.on_storage_error(at, log));
                 assert_eq!(leader.request_handover(first + Duration::from_secs(3), false, log, timeouts), hands_over);
+            });
+        }
+    }
+
+    #[test]
+    fn only_progress_ends_the_pause_of_a_follower_that_was_not_ready() {
+        for (error, acknowledged, resumes) in
+            [(AppendError::NotReady, 9, true), (AppendError::NotReady, 8, false), (AppendError::Storage, 9, false)]
+        {
+            with_follower_from(5, |leader, log| {
+                let now = Instant::default();
+                leader.followers[0].durable_end = Some(8);
+                for response in [AppendResponse::Rejected((0, 0), error), AppendResponse::Durable(0, 5, acknowledged)] {
+                    leader.on_response(now, FOLLOWER, &response, log, ReplicationTimeouts::default());
+                }
+                assert_eq!(leader.to_send(now, 2, 10, log).is_some(), resumes);
             });
         }
     }

@@ -163,6 +163,7 @@ pub enum AppendError {
     /// - Its metadata does not include the partition yet.
     /// - Its metadata does not include its own broker registration yet.
     /// - Its log is being truncated or reset.
+    /// - Its log has too many batches that wait for a direct write.
     NotReady,
     /// The follower's disk is full or the partition's files are unwritable. The leader should stop waiting for it.
     Storage,

@@ -392,6 +392,11 @@ impl Replica {
         }
     }
 
+    /// Returns true if `follower` was not ready, so that its next acknowledgement may end the pause in sending.
+    pub fn resumes_on_progress(&self, follower: i32) -> bool {
+        self.as_leader().is_some_and(|leader| leader.resumes_on_progress(follower))
+    }
+
     /// Handles a follower's response to an append.
     pub fn on_response(
         &mut self,

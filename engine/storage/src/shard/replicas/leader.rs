@@ -387,13 +387,15 @@ impl LogSender {
         response: &AppendResponse,
     ) {
         let timeouts = self.config.timeouts;
-        self.replicas.with_replica(id, |it, log| {
+        let may_resume = self.replicas.with_replica(id, |it, log| {
+            let may_resume = it.replica().resumes_on_progress(from.broker);
             if matches!(response, AppendResponse::Fenced(epoch) if *epoch > it.replica().epoch()) {
                 self.liveness.mark_image_stale();
             }
             it.replica_mut().on_response(self.context.io.now(), from, response, log, timeouts);
+            may_resume
         });
-        if matches!(response, AppendResponse::Mismatch(..)) {
+        if may_resume == Some(true) || matches!(response, AppendResponse::Mismatch(..)) {
             link.due.push(id);
         }
     }

@@ -207,8 +207,15 @@ pub const EXTENT_BYTES: usize = 64 << 10;
 pub const EXTENTS_JOURNAL_BYTES: usize = 6 << 10;
 
 /// Maximum bytes of batches that one partition may queue for direct writes. A direct write puts large batches straight
-/// into the segment file, bypassing the write-ahead journal. Appends wait while the queue is full.
+/// into the segment file, bypassing the write-ahead journal. Its appends wait while the queue is full.
 pub const DIRECT_QUEUE_BYTES: usize = 16 << 20;
+
+/// One queue for direct writes may also hold at most the memory for undrained batches divided by this number, so that a
+/// stalled log leaves memory to the other logs of its shard.
+pub const DIRECT_QUEUE_MEMORY_DIVISOR: usize = 10;
+
+/// A queue for direct writes is *stalled* if it has batches, and none has left it for this long.
+pub const DIRECT_QUEUE_STALL_TIME: Duration = Duration::from_secs(2);
 
 /// Maximum number of partitions that one core drains at once. Draining writes a partition's batches from the
 /// write-ahead journal to its segment files.

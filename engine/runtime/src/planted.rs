@@ -421,6 +421,8 @@ pub enum Bug {
     /// Deliberate bug: a queued produce request does not time out at its deadline. It gets a response only after all
     /// requests ahead of it.
     QueueWaitsForItsHead,
+    /// Deliberate bug: a parked batch is appended without new checks of its producer, its transaction and its topic.
+    ParkedBatchSkipsChecks,
     /// Deliberate bug: the broker does not set aside the disk space that it needs to start again if the disk fills up.
     StartKeepsNoReserve,
     /// Deliberate bug: recovery keeps the redundant journal files that an interrupted startup wrote, so each further

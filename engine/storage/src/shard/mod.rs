@@ -76,6 +76,7 @@ use node_events::{NodeEvents, NodeWarning};
 use partition::Partition;
 use produce::backpressure::Backpressure;
 pub use produce::mirrored::{BatchSummary, MirroredLog, Refusal};
+use produce::parking::ParkedBatches;
 pub use produce::prevalidation::Prevalidator;
 use produce::queue::ProduceQueue;
 use produce::schema_ids::SchemaIdValidator;
@@ -132,6 +133,7 @@ pub struct Shard {
     backpressure: Backpressure,
     queue: ProduceQueue,
     slow_path: SlowPath,
+    parked: ParkedBatches,
     /// Checks the schema ids of produced batches.
     pub schema_ids: SchemaIdValidator,
     /// Gets each image that is published to this core.
@@ -387,6 +389,7 @@ impl Shard {
             backpressure: Backpressure::default(),
             queue: ProduceQueue::default(),
             slow_path: SlowPath::default(),
+            parked: ParkedBatches::new(&context, &store, &health),
             schema_ids: SchemaIdValidator::new(&context),
             image_observer: OnceCell::new(),
             exchange: start.exchange,
@@ -752,7 +755,7 @@ impl Shard {
 
     /// Returns the number of produced batches, and of fetches from the remote tier, that are waiting on this shard.
     pub fn waiting(&self) -> usize {
-        self.purgatory.waiting() + self.commit_timeouts.waiting()
+        self.purgatory.waiting() + self.commit_timeouts.waiting() + self.parked.waiting()
     }
 
     /// Returns the latest metadata image that this shard has applied.
@@ -803,9 +806,8 @@ impl Shard {
     pub fn publish_stats(&self) {
         let stats = self.context.io.stats();
         stats.partitions.set(self.context.partitions.borrow().len() as i64);
-        stats
-            .waiting
-            .set((self.commit_timeouts.waiting() + self.context.memory_budget.holders(Memory::Purgatory)) as i64);
+        let batches = self.commit_timeouts.waiting() + self.parked.waiting();
+        stats.waiting.set((batches + self.context.memory_budget.holders(Memory::Purgatory)) as i64);
         // These two classes do not reserve from the memory budget: the logs and the tail cache enforce their own
         // limits.
         stats.memory[Memory::TailCache as usize].set(self.store.tails.cached_bytes() as i64);

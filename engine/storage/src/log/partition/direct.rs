@@ -29,6 +29,7 @@ use engine_runtime::limits::{
     EXTENTS_JOURNAL_BYTES, MAX_EARLY_ROLLS, MAX_PENDING_RANGES_IN_BYPASS, SEGMENT_WRITE_BYTES,
 };
 use futures_lite::future::{or, zip};
+pub(crate) use queue::QueueLevel;
 pub(crate) use state::Bypass;
 
 use super::activity::{Activity, ActivityGuard};
@@ -47,6 +48,8 @@ const MAX_WRITES_PER_LOCK: usize = 64;
 const HANDOFF_TIMEOUT: Duration = Duration::from_millis(2);
 /// The size from which a write starts at once, however many others are in flight.
 const LARGE_WRITE_BYTES: usize = 512 << 10;
+/// How long a small write counts against the limit on such writes. Stalled logs could otherwise keep all permits.
+const MAX_PERMIT_TIME: Duration = Duration::from_millis(500);
 /// How long the writer waits while the segment files are being deleted or moved.
 const LONG_LOCK_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -253,8 +256,12 @@ impl<'a> DirectWriter<'a> {
             self.journal.on_bypass_write(write.disk_bytes());
             Ok(())
         };
-        let (written, indexed): (io::Result<()>, _) = zip(run, self.write_index()).await;
-        drop(permit);
+        let hold_permit = async {
+            self.io.sleep(MAX_PERMIT_TIME).await;
+            drop(permit);
+            std::future::pending().await
+        };
+        let (written, indexed): (io::Result<()>, _) = or(zip(run, self.write_index()), hold_permit).await;
         if is_failed_flush(&indexed) {
             return indexed.map(|()| None);
         }

@@ -3,11 +3,17 @@
 //! Invariant: a response is sent only when its records are committed and all earlier journal writes are durable. The
 //! exceptions are acks=0 and `durability=relaxed`.
 
+use std::borrow::Cow;
 use std::rc::Rc;
 
+use engine_runtime::io::{BYTES_PER_COST, Class, YieldBudget};
+use engine_runtime::memory::Permit;
+use futures_lite::future::or;
 use wire::protocol::ErrorCode;
-use wire::record::{Rejected, Validated};
+use wire::record::{Checked, Rejected, Validated};
 
+use super::parking;
+use crate::log::PartitionId;
 use crate::log::journal::commit_group::EntryKind;
 use crate::shard::Shard;
 use crate::shard::exchange::ProduceBatch;
@@ -17,15 +23,18 @@ use crate::shard::upcalls::ReplicaEvents;
 use crate::shard::waiters::Waiter;
 
 impl Shard {
-    /// Appends a batch that has passed validation, or reports why it has not. Waits if the shard has no capacity.
+    /// Appends or parks a batch that has passed validation, or reports why it has not. Waits if the shard has no
+    /// capacity. `permit` is that of an oversized batch.
     pub(super) async fn append_or_reject(
         self: &Rc<Shard>,
         batch: &ProduceBatch,
-        verdict: Result<Validated<'_>, Rejected>,
+        verdict: Result<Checked, Rejected>,
+        now_ms: i64,
+        mut permit: Option<Permit>,
     ) {
         let id = batch.part.id;
-        let validated = match verdict {
-            Ok(validated) => validated,
+        let checked = match verdict {
+            Ok(checked) => checked,
             Err(rejected) => {
                 let result = self.context.partitions.borrow().get(&id).map(|partition| partition.rejected(rejected));
                 return self
@@ -33,13 +42,71 @@ impl Shard {
                     .send_result(batch.reply_to, result.unwrap_or(Produced::rejected(ErrorCode::NotLeaderOrFollower)));
             }
         };
+        if self.parked.must_park(&batch.part) {
+            return match self.parked.park(batch, checked, permit) {
+                Ok(true) => self.context.io.spawn(Class::Foreground, self.clone().run_parked(id)),
+                Ok(false) => {}
+                Err(error) => self.send_retriable(batch, error),
+            };
+        }
+        let validated = checked.stamp(&batch.part.records, now_ms);
+        // From the append on, the arena holds a permit for its copy.
+        if let Some(permit) = &mut permit {
+            permit.shrink_to(match &validated.batch {
+                Cow::Owned(rewritten) => 2 * rewritten.len(),
+                Cow::Borrowed(unchanged) => unchanged.len(),
+            });
+        }
+        self.append_when_admitted(batch, &validated, None).await;
+    }
+
+    /// Task that appends or rejects the parked batches of a partition, until it has none.
+    async fn run_parked(self: Rc<Shard>, id: PartitionId) {
+        let io = &self.context.io;
+        let append = async {
+            let yield_budget = YieldBudget::new(io);
+            while let Some(parked) = self.parked.next(id) {
+                yield_budget.spend(1 + parked.batch.part.records.len() / BYTES_PER_COST).await;
+                match self.parked.wait_for_log(&parked).await {
+                    Ok(()) => {
+                        let validated = parked.checked.stamp(&parked.batch.part.records, io.wall_clock_ms());
+                        self.append_when_admitted(&parked.batch, &validated, Some(parked.leader_epoch)).await;
+                    }
+                    Err(error) => self.reject_retriable(&parked.batch, error),
+                }
+            }
+        };
+        let expire = async {
+            loop {
+                io.sleep(parking::CHECK_INTERVAL).await;
+                for parked in self.parked.take_expired(id, io.now()) {
+                    self.reject_retriable(&parked.batch, ErrorCode::RequestTimedOut);
+                }
+                // The leader's lag detection decides whether a stall moves the leadership.
+                for parked in self.parked.take_excess(id) {
+                    self.send_retriable(&parked.batch, ErrorCode::RequestTimedOut);
+                }
+            }
+        };
+        or(append, expire).await
+    }
+
+    /// Waits until the shard has capacity for a batch, and appends or rejects the batch. `parked_in` is the leader
+    /// epoch in which the batch was parked, if it was.
+    async fn append_when_admitted(
+        self: &Rc<Shard>,
+        batch: &ProduceBatch,
+        validated: &Validated<'_>,
+        parked_in: Option<i32>,
+    ) {
+        let id = batch.part.id;
         let size = validated.batch.len();
         while !self.try_admit(id, size) {
             // Boxed, because this future is large and rarely needed.
             if let Err(error) = Box::pin(self.wait_as_leader(id, size, batch.deadline)).await {
                 return self.reject_retriable(batch, error);
             }
-            // Check again: the produce queue and the slow path may have been waiting for the same free space.
+            // Check again: several tasks may have been waiting for the same free space.
             if self.context.journal.has_capacity(size) && self.has_disk_quota(id, size) {
                 break;
             }
@@ -49,7 +116,7 @@ impl Shard {
             .partitions
             .borrow_mut()
             .get_mut(&id)
-            .map(|partition| self.append(partition, batch, &validated));
+            .map(|partition| self.append(partition, batch, validated, parked_in));
         if let Err(error) = appended.unwrap_or(Err(ErrorCode::NotLeaderOrFollower)) {
             self.reject_retriable(batch, error);
         }
@@ -64,6 +131,7 @@ impl Shard {
         partition: &mut Partition,
         batch: &ProduceBatch,
         validated: &Validated<'_>,
+        parked_in: Option<i32>,
     ) -> Result<(), ErrorCode> {
         let ProduceBatch { acks, deadline, reply_to, ref part, .. } = *batch;
         // These conditions can change during a long validation or a wait for capacity. After a clean shutdown, the next
@@ -73,6 +141,15 @@ impl Shard {
         }
         if partition.log.borrow().activities.is_truncating() || !partition.is_active_leader() {
             return Err(ErrorCode::NotLeaderOrFollower);
+        }
+        // Under another leader, the batch's transaction may have ended and the next one begun.
+        if parked_in.is_some_and(|epoch| epoch != partition.leader_epoch()) {
+            return Err(ErrorCode::NotLeaderOrFollower);
+        }
+        if planted!(ParkedBatchSkipsChecks) && parked_in.is_some() {
+            partition.append_internal(&self.context.journal, &validated.batch);
+            self.exchange.send_result(reply_to, Produced::rejected(ErrorCode::None));
+            return Ok(());
         }
         if acks == -1 && !partition.has_enough_replicas() {
             return Err(ErrorCode::NotEnoughReplicas);

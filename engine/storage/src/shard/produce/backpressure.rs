@@ -1,7 +1,8 @@
 //! Backpressure: appends wait for disk space, for journal space, and for memory to hold the records until they are
 //! written to segments.
 //!
-//! The whole produce queue waits while its head does, which preserves each connection's batch order.
+//! The whole produce queue waits while its head does, which preserves each connection's batch order. A batch that
+//! waits only for its own log or data directory is [parked](super::parking) first.
 //!
 //! Invariant: a request never waits past its own timeout, whatever is ahead of it in the queue, and never waits for
 //! space that will not be freed.
@@ -27,8 +28,8 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(50);
 /// How long a produced batch waits for more disk space quota, on a broker with several data directories. The quota is
 /// the part of a directory's free space that one shard may fill.
 ///
-/// The timeout is short because a waiting batch also blocks the batches queued behind it, even those for other disks.
-/// After a timeout, batches for the same directory fail immediately until the quota is raised.
+/// The timeout is short because a waiting batch holds request memory or a follower's link, which the partitions on
+/// other disks need too. After a timeout, batches for the same directory fail immediately until the quota is raised.
 const QUOTA_TIMEOUT: Duration = Duration::from_millis(100);
 const WARNING_INTERVAL: Duration = Duration::from_mins(5);
 
@@ -40,6 +41,8 @@ pub(crate) struct Backpressure {
     /// the latest timeout). `None` if the most recent append that waited did not time out.
     starved: Cell<Option<(Instant, Instant)>>,
     next_max_disk_warning: Cell<Instant>,
+    /// The earliest time of the next search for expired batches. One search serves all tasks that wait.
+    next_expiry: Cell<Instant>,
 }
 
 impl Shard {
@@ -47,9 +50,7 @@ impl Shard {
     /// Checks every condition that [`Shard::wait_for_capacity`] waits for.
     pub(super) fn try_admit(&self, id: PartitionId, size: usize) -> bool {
         let has_capacity = size <= self.context.max_batch_bytes
-            && self.context.partitions.borrow().get(&id).is_some_and(|partition| {
-                partition.data_dir().has_quota(size) && partition.log.borrow().bypass.has_capacity()
-            })
+            && self.context.with_data_dir(id, |assignment| assignment.has_quota(size)) == Some(true)
             && self.context.journal.has_capacity(size)
             && self.store.tails.has_memory();
         if has_capacity {
@@ -133,15 +134,6 @@ impl Shard {
             )
             .await?;
         }
-        // Earlier batches of this partition may still be waiting for a direct segment write.
-        let has_direct_capacity = || {
-            let partitions = self.context.partitions.borrow();
-            partitions.get(&id).is_none_or(|partition| partition.log.borrow().bypass.has_capacity())
-        };
-        if !has_direct_capacity() {
-            self.wait_or_reject(id, self.store.drained.wait_until(|| has_direct_capacity().then_some(())), deadline)
-                .await?;
-        }
         Ok(())
     }
 
@@ -199,7 +191,11 @@ impl Shard {
         let expire_others = async {
             loop {
                 self.context.io.sleep(EXPIRY_INTERVAL).await;
-                self.expire_queued();
+                let now = self.context.io.now();
+                if now >= self.backpressure.next_expiry.get() {
+                    self.backpressure.next_expiry.set(now + EXPIRY_INTERVAL / 2);
+                    self.expire_queued();
+                }
             }
         };
         or(space, or(timeout, or(blocked, expire_others))).await

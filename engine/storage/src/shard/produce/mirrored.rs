@@ -15,7 +15,9 @@ use wire::protocol::ErrorCode;
 use wire::record::batch::{BatchView, batches};
 use wire::record::control::{EndTransactionMarker, end_transaction_marker, is_revoking_marker, reset_marker};
 
+use super::parking::CHECK_INTERVAL;
 use crate::log::CompactionBounds;
+use crate::log::partition::direct::QueueLevel;
 use crate::log::partition::reader::ReadOutcome;
 use crate::log::partition::replication::filler;
 use crate::shard::Shard;
@@ -59,6 +61,9 @@ pub enum Refusal {
     /// The ISR is smaller than `min.insync.replicas`.
     #[error("too few local replicas are in sync")]
     NotEnoughReplicas,
+    /// The writes to this partition's segment do not complete. Other partitions may still accept batches.
+    #[error("the writes to the local log have stalled")]
+    Stalled,
     /// The partition's disk is full or has failed.
     #[error("the local disk is full or cannot be written")]
     Storage,
@@ -178,6 +183,7 @@ impl Shard {
         batch: &BatchView<'_>,
     ) -> Result<i64, Refusal> {
         let size = batch.total_size();
+        self.wait_for_direct_writes(at).await?;
         if self.mirror_reports.has_own_topics.get() && !planted!(MirrorDisplacesOwnRecords) {
             self.admit_below_max_disk(at, size).await?;
         }
@@ -193,6 +199,20 @@ impl Shard {
             }
         }
         self.append_to_copy(at, end, batch, true)
+    }
+
+    /// Waits while the log's queue for direct writes is full, unless it is stalled. A refusal at the first full queue
+    /// would make the mirror of a busy partition fetch most batches twice.
+    async fn wait_for_direct_writes(&self, at: Leadership) -> Result<(), Refusal> {
+        loop {
+            let seen = self.store.drained.generation();
+            match self.as_leader(at, |partition| self.store.tails.queue_level(&partition.log.borrow()))? {
+                QueueLevel::Low | QueueLevel::High => return Ok(()),
+                QueueLevel::Full => {}
+                QueueLevel::Stalled => return Err(Refusal::Stalled),
+            }
+            or(self.store.drained.notified_since(seen), self.context.io.sleep(CHECK_INTERVAL)).await;
+        }
     }
 
     /// Takes `size` bytes of the space that can be filled without causing the deletion of a record.

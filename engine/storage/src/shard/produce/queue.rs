@@ -9,12 +9,11 @@
 //! - It has a schema id that the registry does not know yet; see [`super::schema_ids`].
 //!
 //! The slow path never waits for a permit or for the registry, because either may need a batch in the same queue. The
-//! batch waits in a task of its own instead.
+//! batch waits in a task of its own instead. Neither queue waits for a single log; see [`super::parking`].
 //!
 //! Invariant: batches from one connection enter a partition in arrival order. While a batch is on the slow path, later
 //! batches from the same connection to the same partition queue behind it.
 
-use std::borrow::Cow;
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -171,7 +170,7 @@ impl Shard {
             self.slow_path.push(batch, Stage::New);
             return cost;
         }
-        self.append_or_reject(&batch, verdict.map(|checked| checked.stamp(&batch.part.records, now_ms))).await;
+        self.append_or_reject(&batch, verdict, now_ms, None).await;
         cost
     }
 
@@ -206,8 +205,7 @@ impl Shard {
                 let rules = self.rules_or_reject(batch)?;
                 if let Some(verdict) = take_verdict(batch, &rules) {
                     let Some(verdict) = self.check_schema_ids(batch, verdict) else { return Some(Wait::Registry) };
-                    let verdict = verdict.map(|checked| checked.stamp(&batch.part.records, io.wall_clock_ms()));
-                    self.append_or_reject(batch, verdict).await;
+                    self.append_or_reject(batch, verdict, io.wall_clock_ms(), None).await;
                     return None;
                 }
                 if oversized::is_oversized(&batch.part.records, &rules.topic, &self.context.memory_budget) {
@@ -232,16 +230,7 @@ impl Shard {
             self.warn_of_memory(batch);
         }
         let Some(verdict) = self.check_schema_ids(batch, outcome.verdict) else { return Some(Wait::Registry) };
-        let verdict = verdict.map(|checked| checked.stamp(&batch.part.records, io.wall_clock_ms()));
-        if let Some(permit) = &mut permit {
-            permit.shrink_to(match verdict.as_ref().map(|validated| &validated.batch) {
-                Ok(Cow::Owned(rewritten)) => 2 * rewritten.len(),
-                Ok(Cow::Borrowed(unchanged)) => unchanged.len(),
-                Err(_) => 0,
-            });
-        }
-        // From the append on, the arena holds a permit for its copy.
-        self.append_or_reject(batch, verdict).await;
+        self.append_or_reject(batch, verdict, io.wall_clock_ms(), permit).await;
         None
     }
 
@@ -264,7 +253,7 @@ impl Shard {
             Ok(plan) => Some(Wait::Permit(plan)),
             Err(rejected) => {
                 self.warn_of_memory(batch);
-                self.append_or_reject(batch, Err(rejected)).await;
+                self.append_or_reject(batch, Err(rejected), self.context.io.wall_clock_ms(), None).await;
                 None
             }
         }

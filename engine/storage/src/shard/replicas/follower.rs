@@ -1,6 +1,9 @@
 //! The follower side of replication. Batches from the leader go into the same journal, under the same limits, as
 //! produced batches.
 //!
+//! A link never waits for a single log, because the leader keeps pushing. A blocked log answers `NotReady` instead. It
+//! reports its end again only when its queue is half empty, so the leader's retries carry no batches until then.
+//!
 //! Invariant: there is no await between the replica's decision to accept an append and the write to the log.
 
 use std::rc::Rc;
@@ -17,6 +20,7 @@ use super::dependencies::Dependencies;
 use super::local::LocalReplicas;
 use super::log_reset::LogReset;
 use super::roles::RoleUpdater;
+use crate::log::partition::direct::QueueLevel;
 use crate::log::partition::{SharedLog, replication};
 use crate::log::recovery::append_times::TimeSpan;
 use crate::log::{CompactionBounds, Log, PartitionId};
@@ -103,8 +107,12 @@ impl LogReceiver {
         yield_budget.spend(1 + bytes / BYTES_PER_COST).await;
         let timeout = self.timeouts.retry;
         let deadline = self.context.io.coarse_now() + timeout;
+        let mut refused_from = QueueLevel::Full;
         loop {
-            match self.try_append(leader_link, id, append, chunks) {
+            let next = self.try_append(leader_link, id, append, chunks, refused_from);
+            // A follower acknowledges only whole appends, so the queue's limit does not interrupt one.
+            refused_from = QueueLevel::Stalled;
+            match next {
                 NextStep::Done => return,
                 NextStep::Again => {}
                 NextStep::Respond(response) => return leader_link.response(id, response),
@@ -130,7 +138,15 @@ impl LogReceiver {
         }
     }
 
-    fn try_append(&self, leader_link: &Rc<LeaderLink>, id: PartitionId, append: &Append, chunks: &[Bytes]) -> NextStep {
+    /// Takes the next step for `append`. Its batches are refused if the log's queue has reached `refused_from`.
+    fn try_append(
+        &self,
+        leader_link: &Rc<LeaderLink>,
+        id: PartitionId,
+        append: &Append,
+        chunks: &[Bytes],
+        refused_from: QueueLevel,
+    ) -> NextStep {
         let not_ready = NextStep::Respond(append.rejected(AppendError::NotReady));
         // Recovery would reject a log with such offsets.
         if append.to.max(append.from).max(append.log_start) > MAX_REPLICATED_OFFSET {
@@ -161,6 +177,7 @@ impl LogReceiver {
         if matches!(step, Step::Empty(_)) && has_missed_tombstones {
             self.context.io.stats().housekeeping.restarted_copies.add(1);
         }
+        let level = self.store.tails.queue_level(&log);
         drop(log);
         replicated.note_append(leader_link, append.high_watermark);
         let mut start_reset = |reset| {
@@ -169,6 +186,8 @@ impl LogReceiver {
         };
         let (next, from) = match step {
             Step::Done => (NextStep::Done, None),
+            Step::Append(_) if level >= refused_from => (not_ready, None),
+            Step::Respond(AppendResponse::Mismatch(..)) if level >= QueueLevel::High => (not_ready, None),
             Step::Respond(response) => (NextStep::Respond(response), None),
             Step::Truncate(at) => (start_reset(LogReset::Truncate(at)), None),
             Step::Empty(start) => (start_reset(self.restart_at(id, start, leader_link.broker(), append)), None),
@@ -294,7 +313,7 @@ impl LogReceiver {
                 }
             }
             let has_space = is_full || assignment.has_quota(size) && self.store.tails.has_memory();
-            if !(has_space && self.context.journal.has_capacity(size) && log.bypass.has_capacity()) {
+            if !(has_space && self.context.journal.has_capacity(size)) {
                 return if is_full {
                     NextStep::Respond(append.rejected(AppendError::NotReady))
                 } else {

@@ -16,13 +16,14 @@ use bytes::Bytes;
 use engine_runtime::io::Instant;
 use engine_runtime::io::buffer::arena::BlockId;
 use engine_runtime::io::buffer::{pool_limit, set_block_budget, set_pool_limit};
-use engine_runtime::limits::TAIL_EVICTION_BATCH;
+use engine_runtime::limits::{DIRECT_QUEUE_BYTES, DIRECT_QUEUE_MEMORY_DIVISOR, TAIL_EVICTION_BATCH};
 use engine_runtime::memory::{CacheGrant, CacheUsage, Class as Memory, Reservation};
 use futures_lite::future::or;
 
-use crate::log::PartitionId;
+use crate::log::partition::direct::QueueLevel;
 use crate::log::partition::tail_cache::TailCache;
 use crate::log::partition::undrained::UndrainedTotal;
+use crate::log::{Log, PartitionId};
 use crate::shard::context::ShardContext;
 
 /// Maximum number of cached chunks of batches that are examined in one time slice, before yielding to other tasks.
@@ -306,6 +307,15 @@ impl Tails {
     pub(in crate::shard) fn has_memory(&self) -> bool {
         let undrained = self.undrained();
         undrained < self.current_undrained_limit() || undrained == 0
+    }
+
+    /// Returns how congested the queue of `log` for direct writes is.
+    pub(in crate::shard) fn queue_level(&self, log: &Log) -> QueueLevel {
+        if !log.bypass.is_active() {
+            return QueueLevel::Low;
+        }
+        let max_bytes = (self.max_undrained / DIRECT_QUEUE_MEMORY_DIVISOR).min(DIRECT_QUEUE_BYTES);
+        log.bypass.level(max_bytes, self.context.io.coarse_now())
     }
 
     /// Returns true if logs must be drained before they are due, because their batches use too much memory.

@@ -1,14 +1,16 @@
 //! The batches of one log that bypass the journal and are not durable yet. This module does no I/O.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use engine_runtime::io::Instant;
 use engine_runtime::io::buffer::BLOCK;
 use engine_runtime::io::buffer::arena::{Arena, BlockId, BlockPin, Region};
 use engine_runtime::io::local::Notify;
-use engine_runtime::limits::{DIRECT_QUEUE_BYTES, EXTENT_BYTES};
+use engine_runtime::limits::{DIRECT_QUEUE_STALL_TIME, EXTENT_BYTES};
 
 use crate::log::journal::commit_group::Entry;
 use crate::log::segment::chunk::{Chunk, batches_in};
@@ -25,6 +27,17 @@ struct AppendBuffer {
     received_s: Option<u32>,
 }
 
+/// How congested a log's queue for direct writes is. From `Full` on, the log is *blocked* and takes no further batches.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum QueueLevel {
+    /// The queue is below half of its limit, or the log does not bypass the journal.
+    Low,
+    High,
+    Full,
+    /// No batch has left the queue for [`DIRECT_QUEUE_STALL_TIME`], however few it has.
+    Stalled,
+}
+
 /// A log's batches on their way to its segment. A batch moves from `waiting` through `writing` to `journaled`.
 #[derive(Default)]
 pub(in crate::log::partition) struct BypassQueue {
@@ -35,13 +48,26 @@ pub(in crate::log::partition) struct BypassQueue {
     journaled: VecDeque<(Chunk, Rc<BlockPin>)>,
     waiting_bytes: usize,
     bytes: usize,
+    /// When [`BypassQueue::level`] first found unwritten batches after the last write.
+    unwritten_since: Cell<Option<Instant>>,
     /// Notified when a batch is queued.
     pub(super) pushed: Notify,
 }
 
 impl BypassQueue {
-    pub(in crate::log::partition) fn has_capacity(&self) -> bool {
-        self.waiting_bytes < DIRECT_QUEUE_BYTES
+    /// Compares the waiting batches with `max_bytes`. A stall is timed from the first call that sees it.
+    pub(super) fn level(&self, max_bytes: usize, now: Instant) -> QueueLevel {
+        if self.first_offset().is_none() {
+            return QueueLevel::Low;
+        }
+        let since = self.unwritten_since.get().unwrap_or(now);
+        self.unwritten_since.set(Some(since));
+        match self.waiting_bytes {
+            _ if now.since(since) >= DIRECT_QUEUE_STALL_TIME => QueueLevel::Stalled,
+            bytes if bytes >= max_bytes => QueueLevel::Full,
+            bytes if bytes >= max_bytes / 2 => QueueLevel::High,
+            _ => QueueLevel::Low,
+        }
     }
 
     /// Returns the size in bytes of the batches that no write has selected yet.
@@ -147,6 +173,7 @@ impl BypassQueue {
         let (mut first, pin) = self.writing.pop_front().expect("only selected batches are written");
         assert_eq!(first.base_offset, chunk.base_offset, "extents must be appended in offset order");
         self.journaled.push_back((chunk.clone(), pin.clone()));
+        self.unwritten_since.set(None);
         // The write ended at the end of a segment. The remainder goes to the next segment or to the journal.
         if chunk.end_offset < first.end_offset {
             (first.base_offset, first.bytes) = (chunk.end_offset, batches_in(&first.bytes, chunk.end_offset..i64::MAX));
@@ -157,6 +184,7 @@ impl BypassQueue {
     /// Removes the first selected batches, which go through the journal instead.
     pub(super) fn remove_first(&mut self) -> Chunk {
         let (chunk, _) = self.writing.pop_front().expect("batches have been selected");
+        self.unwritten_since.set(None);
         self.bytes -= chunk.bytes.len();
         chunk
     }

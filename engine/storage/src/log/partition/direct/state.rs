@@ -5,7 +5,7 @@ use std::ops::Range;
 use engine_runtime::io::Instant;
 use engine_runtime::io::buffer::arena::{Arena, BlockId};
 
-use super::queue::BypassQueue;
+use super::queue::{BypassQueue, QueueLevel};
 
 /// How much a checkpoint knows of the changes to a log's segments that extents do not describe: drains and truncations.
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
@@ -67,9 +67,9 @@ impl Bypass {
         self.queue.as_ref().map_or(0, |queue| queue.bytes())
     }
 
-    /// Returns true if the queue can accept another append. An empty queue always can.
-    pub(crate) fn has_capacity(&self) -> bool {
-        self.queue.as_ref().is_none_or(|queue| queue.has_capacity())
+    /// Returns how congested the queue is, if `max_bytes` may wait in it.
+    pub(crate) fn level(&self, max_bytes: usize, now: Instant) -> QueueLevel {
+        self.queue.as_ref().map_or(QueueLevel::Low, |queue| queue.level(max_bytes, now))
     }
 
     /// Returns the memory block with the batches of the next extent that will become durable.

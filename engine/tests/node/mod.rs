@@ -24,6 +24,7 @@ mod lifecycle;
 mod log_lines;
 mod maintenance;
 mod oversized;
+mod parking;
 mod prevalidation;
 mod rate_limits;
 mod reads;

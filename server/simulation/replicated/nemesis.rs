@@ -1,5 +1,5 @@
-//! The nemesis injects machine-level faults into a cluster: crashes, pauses, network partitions, and full, lost or
-//! restored disks.
+//! The nemesis injects machine-level faults into a cluster: crashes, pauses, network partitions, stalled segments, and
+//! full, lost or restored disks.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -13,10 +13,14 @@ use super::ms;
 use super::versions::Builds;
 use crate::cluster::{Broker, Cluster};
 
+const STALL_STREAM: u64 = 0x7374_616c;
+
 pub(super) struct Nemesis<'a> {
     cluster: &'a Cluster,
     clients: &'a Rc<Clients>,
     rng: TestRng,
+    /// Chooses the stalled segments.
+    stall_rng: TestRng,
     /// Whether a disk has been lost. Losing a second one could destroy the quorum's majority.
     has_lost_disk: bool,
     /// True while a restore may create partitions. Their leader is their only replica in sync, so it must keep its disk.
@@ -38,6 +42,7 @@ impl<'a> Nemesis<'a> {
             cluster,
             clients,
             rng,
+            stall_rng: TestRng::new(cluster.world.seed(), STALL_STREAM),
             has_lost_disk: false,
             is_restoring: false,
             copied: None,
@@ -62,6 +67,9 @@ impl<'a> Nemesis<'a> {
     pub(super) fn inject_fault(&mut self) {
         if self.builds.advance(self.cluster, self.clients) {
             *self.tally.entry("upgrades").or_default() += 1;
+        }
+        if self.stall_rng.one_in(4) {
+            self.stall_segment();
         }
         let (brokers, world) = (self.cluster.brokers(), &self.cluster.world);
         let (one, other) = (self.rng.pick(brokers), self.rng.pick(brokers));
@@ -133,6 +141,20 @@ impl<'a> Nemesis<'a> {
             self.heal();
             self.start_all();
             self.run_for(2_000);
+        }
+    }
+
+    /// Stalls the newest segment of one replica for up to four seconds, beside the next fault.
+    fn stall_segment(&mut self) {
+        let node = self.stall_rng.pick(self.cluster.brokers()).broker;
+        let mut segments: Vec<_> = self.cluster.world.files(node).into_iter().map(|(path, _)| path).collect();
+        segments.retain(|path| path.extension().is_some_and(|it| it == "log") && !path.to_string_lossy().contains('@'));
+        segments.sort_by(|one, other| other.cmp(one));
+        segments.dedup_by(|one, other| one.parent() == other.parent());
+        if !segments.is_empty() {
+            let duration = ms(self.stall_rng.below(4_000));
+            self.cluster.world.hang_file(node, self.stall_rng.pick(&segments).as_path(), duration);
+            *self.tally.entry("stalled segments").or_default() += 1;
         }
     }
 

@@ -114,6 +114,24 @@ impl Wide {
         });
     }
 
+    /// Sends one batch of `records` to partition 0 on `broker`. Returns the error code and the base offset.
+    fn produce(&self, broker: i32, records: u64) -> (ErrorCode, i64) {
+        self.with_router(async move |mut router| {
+            let request = produce_request(&router.io, 0, records);
+            let reply = router.request(broker, request, 11).await.expect("the broker responds");
+            let response = reply.message::<ProduceResponse<'_>>();
+            let partition = &response.responses[0].partition_responses[0];
+            (error(partition.error_code), partition.base_offset)
+        })
+    }
+
+    /// Makes partition 0, which broker 2 leads, bypass the journal, and stalls its segment on `broker`.
+    fn stall_segment(&self, broker: usize, duration: Duration) {
+        (0..2).for_each(|_| assert_eq!(self.produce(2, 300).0, ErrorCode::None));
+        let segment = Path::new(DATA_DIR).join("wide-000-0/00000000000000000000.log");
+        self.0.world.hang_file(self.0.brokers()[broker - 1].broker, &segment, duration);
+    }
+
     /// Asserts that each of `partitions` acknowledges a record without waiting for a timeout.
     fn assert_writable(&self, partitions: impl IntoIterator<Item = usize>) {
         let (all, began) = (self.partitions(), self.0.world.now());
@@ -191,6 +209,54 @@ fn partitions_keep_a_leader_if_the_disks_of_all_replicas_hang() {
     wide.0.world.run_for(2 * HANDOVER_TIME);
     assert!(wide.partitions().iter().all(|partition| partition.leader > 0 && partition.epoch <= 1));
     wide.assert_stable_until_recovery();
+}
+
+/// Makes the large batches of `broker` bypass the journal, with a queue of 512 KiB per log.
+fn with_small_bypass_queue(cluster: &Cluster, broker: usize) {
+    let broker = &cluster.brokers()[broker - 1];
+    let journal_bypass = BypassPolicy::MinBatch(10_000);
+    broker.set_options(BrokerOptions { journal_bypass, memory_bytes: 32 << 20, ..broker.options() });
+}
+
+#[test]
+#[ignore = "long"]
+fn stalled_log_of_a_follower_does_not_block_its_link() {
+    let wide = Wide::start(1, 1, 1, |cluster| with_small_bypass_queue(cluster, 3));
+    let world = &wide.0.world;
+    wide.create(&[&[2, 3][..]; 2]);
+    wide.stall_segment(3, ms(1_500));
+    let stall_end = world.now() + ms(1_500);
+    // These batches exceed the follower's 5 MiB for undrained batches.
+    wide.flood(0, 120);
+    world.run_for(ms(500));
+    wide.assert_writable([1]);
+    let received = || {
+        let cores = wide.0.brokers()[2].stats();
+        cores.iter().map(|core| core.replication.peer(2).received_bytes.get()).sum::<u64>()
+    };
+    let before = received();
+    world.run_for(stall_end.since(world.now()) - ms(10));
+    assert_eq!(received(), before, "the leader's retries must carry no batches");
+    world.run_for(ms(10));
+    wide.assert_writable([0]);
+    assert_eq!(wide.in_sync_on(3), 2);
+}
+
+#[test]
+#[ignore = "long"]
+fn parked_batch_is_rejected_when_its_leader_changes() {
+    let wide = Wide::start(1, 1, 1, |cluster| with_small_bypass_queue(cluster, 2));
+    wide.create(&[&[2, 1, 3][..]]);
+    wide.stall_segment(2, HANG_TIME);
+    // After two seconds, the log counts as stalled and parks every batch.
+    for pause in [ms(20), ms(2_100)] {
+        wide.flood(0, 1);
+        wide.0.world.run_for(pause);
+    }
+    assert_eq!(wide.produce(2, 1).0, ErrorCode::NotLeaderOrFollower);
+    wide.0.world.run_for(ms(500));
+    let leader = wide.partitions()[0].leader;
+    assert_eq!(wide.produce(leader, 1), (ErrorCode::None, 4 * 300), "the parked batch must not be stored");
 }
 
 fn with_two_data_dirs(cluster: &Cluster) {

@@ -6,8 +6,7 @@ use std::time::Duration;
 
 use engine::node::BypassPolicy;
 use engine_runtime::io::sim::DiskProfile;
-use engine_runtime::limits::SCRUB_BYTES_PER_SECOND;
-use machine::{BATCH_BYTES, Load, Machine, Sample, Setup, idle_write_time};
+use machine::{BATCH_BYTES, Load, Machine, SCRUB_INTERVAL, Sample, Setup, idle_write_time};
 
 const PROFILES: [DiskProfile; 3] = [DiskProfile::NVME, DiskProfile::CLOUD, DiskProfile::FAST_CLOUD];
 /// A disk on which the background work of a few megabytes takes long.
@@ -58,8 +57,8 @@ fn start_work(machine: &Machine, work: Background) -> Box<dyn Fn() -> u64 + '_> 
         Background::Deletion => {
             let stored = || {
                 let files = broker.world.files(broker.node);
-                let is_backlog = |path: &str| path.contains("/t-") || path.contains("@trash-");
-                files.iter().filter(|(path, _)| is_backlog(&path.to_string_lossy())).map(|(_, len)| len).sum::<u64>()
+                let is_kept = |path: &str| ["live-", "@journal", "@metadata"].iter().any(|part| path.contains(part));
+                files.iter().filter(|(path, _)| !is_kept(&path.to_string_lossy())).map(|(_, len)| len).sum::<u64>()
             };
             let before = stored();
             broker.delete_topic();
@@ -76,24 +75,31 @@ fn check_quarter_load(profile: DiskProfile, shards: usize, work: Background) -> 
         Machine::start(Setup { backlog_batches, scrubs: work == Background::Scrub, ..Setup::new(profile, shards) });
     let bandwidth = profile.bytes_per_second as f64;
     let load = machine.offer(bandwidth / 4.0, MANY);
-    machine.sample_batches(&load, 300);
+    // The scrub begins at startup.
+    machine.sample_batches(&load, if work == Background::Scrub { 0 } else { 300 });
     let progress = start_work(&machine, work);
+    let backlog_bytes = (BACKLOG_BATCHES * BATCH_BYTES) as u64;
+    let sample_until_done = |bytes: u64, max_batches: usize| {
+        let mut checked = 0;
+        machine.sample_until(&load, || {
+            let count = load.count();
+            let is_due = std::mem::replace(&mut checked, count) != count && count % 10 == 0;
+            count >= max_batches || is_due && progress() >= bytes
+        })
+    };
+    if work == Background::Deletion {
+        // The freeing begins with the next measurement of the disk.
+        sample_until_done(backlog_bytes / 5, usize::MAX);
+    }
     let before = progress();
-    let mut checked = 0;
-    let sample = machine.sample_until(&load, || {
-        let count = load.count();
-        let is_due = std::mem::replace(&mut checked, count) != count && count % 50 == 0;
-        count >= 2_500 || is_due && progress() - before >= (BACKLOG_BATCHES * BATCH_BYTES * 2 / 3) as u64
-    });
+    let sample = sample_until_done(backlog_bytes * 4 / 5, 2_500);
     let rate = (progress() - before) as f64 / sample.elapsed.as_secs_f64();
     let [p50, p99] = [50, 99].map(|percent| sample.percentile(percent).div_duration_f64(idle_write_time(profile)));
     let bypassed = machine.bypassed_bytes();
+    let scrub_rate = 2.0 * backlog_bytes as f64 / SCRUB_INTERVAL.as_secs_f64();
     let is_met = match work {
         Background::Nothing => p50 <= 2.0 && p99 <= 5.0,
-        // A step of the scrub is long against the measurement, so only its first step counts.
-        Background::Scrub => {
-            p99 <= 10.0 && progress() as f64 >= 0.5 * SCRUB_BYTES_PER_SECOND as f64 * sample.elapsed.as_secs_f64()
-        }
+        Background::Scrub => p99 <= 10.0 && rate >= (bandwidth / 10.0).min(0.9 * scrub_rate),
         _ => p99 <= 10.0 && rate >= bandwidth / 10.0,
     };
     let share = rate / bandwidth;
@@ -145,8 +151,8 @@ fn a_deletion_leaves_producers_fast() {
     assert_quarter_load(Background::Deletion);
 }
 
-/// Measures a reader beside `load` for `time`. Returns the acknowledgements, the reader's share of [`SLOW_DISK`], and the
-/// most bytes of reads in flight.
+/// Measures a reader beside `load` for `time`. Returns the acknowledgements, the reader's share of [`SLOW_DISK`], and
+/// the most bytes of reads in flight.
 fn sample_beside_reader(machine: &Machine, load: &Load, time: Duration) -> (Sample, f64, usize) {
     let world = &machine.broker.world;
     let read_bytes = || machine.total(|stats| stats.reads.disk_bytes.get());
@@ -176,6 +182,7 @@ fn all_shards_share_one_window_for_a_backlog() {
         let load = machine.offer(0.06 * SLOW_DISK.bytes_per_second as f64, MANY);
         machine.sample_for(&load, ms(5_000));
         let quiet = machine.sample_for(&load, ms(3_000)).percentile(50);
+        assert!(quiet <= 2 * SLOW_DISK.latency, "{shards} shards: {quiet:?} without a reader");
         machine.read_backlog();
         let (sample, share, max_in_flight) = sample_beside_reader(&machine, &load, ms(4_000));
         assert!(sample.percentile(50) <= 4 * quiet && share >= 0.5 && max_in_flight <= 512 << 10, "{shards} shards");
@@ -187,6 +194,8 @@ fn a_lone_reader_gets_several_megabytes_per_trip() {
     let trip = ms(5);
     let setup = Setup { backlog_partitions: 1, backlog_batches: 1_000, ..Setup::new(with_latency(trip), 1) };
     let machine = Machine::start(Setup { segment_bytes: 1 << 30, ..setup });
+    // The writes of the startup count as producers.
+    machine.broker.world.run_for(ms(2_000));
     let read_bytes = machine.read_backlog();
     let world = &machine.broker.world;
     assert!(world.run_until(ms(5_000), || read_bytes.get() >= 20 << 20));
@@ -268,8 +277,8 @@ fn disturb(machine: &Machine, load: &Load, disturbance: Disturbance) {
         }
         Disturbance::Burst => {
             let burst = machine.saturate(100);
+            assert!(world.run_until(ms(15_000), || machine.bypassed_bytes() > 0), "the burst must bypass the journal");
             machine.sample_for(&burst, ms(4_000));
-            assert!(machine.bypassed_bytes() > 0, "the burst must bypass the journal");
         }
         Disturbance::CpuShortage => {
             for _ in 0..50 {
@@ -283,8 +292,8 @@ fn disturb(machine: &Machine, load: &Load, disturbance: Disturbance) {
     while is_slow(machine.sample_for(load, ms(500))) {}
 }
 
-/// The mechanisms are the bypass, the window of the I/O scheduler, the pacing of commit groups and the urgency of drains.
-/// Each shows in the bypassed bytes, the latency or the reader's share.
+/// The mechanisms are the bypass, the window of the I/O scheduler, the pacing of commit groups and the urgency of
+/// drains. Each shows in the bypassed bytes, the latency or the reader's share.
 #[test]
 #[ignore = "long"]
 fn every_mechanism_recovers_from_a_disturbance() {

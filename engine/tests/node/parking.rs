@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use engine::node::{BypassPolicy, NodeConfig};
+use engine_control::controller::{ControllerRequest, TopicName};
+use engine_runtime::io::Class;
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::sim::{Faults, World};
 use engine_storage::shard::exchange::PendingProduce;
@@ -152,7 +154,12 @@ fn deletion_rejects_parked_batches_during_the_stall() {
     stall(&broker, TIMEOUT, FULL_QUEUE);
     let parked = send(&broker, STALLED, batch(0, b"parked"), TIMEOUT);
     let began = broker.world.now();
-    broker.delete_topic();
+    // The reply waits for the stalled write.
+    let core = broker.core.clone();
+    broker.core.io().spawn(Class::Foreground, async move {
+        let topic = TopicName { name: Some("t".into()), ..TopicName::default() };
+        core.controller(ControllerRequest::DeleteTopics(vec![topic])).await;
+    });
     assert_eq!(result(&broker, parked).error, ErrorCode::NotLeaderOrFollower);
     assert!(broker.world.now().since(began) < Duration::from_secs(1));
 }

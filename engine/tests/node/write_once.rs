@@ -12,6 +12,7 @@ use engine_runtime::io::Class;
 use engine_runtime::io::buffer::copied_bytes;
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::sim::{CrashKind, DiskProfile, Faults, NodeId, World};
+use engine_runtime::stats::DiskWork;
 use engine_storage::shard::message::{Produce, ProducePart, Read, Reply, Request};
 use wire::protocol::ErrorCode;
 use wire::record::{BatchBuilder, BatchView, batches};
@@ -74,7 +75,9 @@ impl Load {
 
     /// Runs until `bytes` more are acknowledged. Returns the bytes written to disk and the bytes copied, per byte.
     fn run(&self, broker: &Broker, bytes: u64) -> (f64, f64) {
-        let counts = || (self.bytes.get(), broker.world.written_bytes(broker.node), copied_bytes());
+        // Each journal file is zero-filled only once.
+        let filled = || broker.core.io().stats().dirs.disks()[&0].work[DiskWork::Fill as usize].bytes.get();
+        let counts = || (self.bytes.get(), broker.world.written_bytes(broker.node) - filled(), copied_bytes());
         let before = counts();
         assert!(
             broker.world.run_until(Duration::from_secs(20), || self.bytes.get() >= before.0 + bytes),
@@ -123,12 +126,7 @@ fn broker_with_slow_disk(partitions: i32) -> Broker {
         memory_bytes: 512 << 20,
         ..TestNode::config(1)
     };
-    let broker = Broker::start(world, node, config, partitions, &[]);
-    // The first writes find the disk idle.
-    let mut batch = BatchBuilder::new();
-    batch.append(0, None, Some(&[1; LARGE]), &[]);
-    assert_eq!(broker.append_one(broker.id(0), &batch), ErrorCode::None);
-    broker
+    Broker::start(world, node, config, partitions, &[])
 }
 
 /// The loads are one shard's half of loadgen's `throughput`, `release-gate` and `keyed`.
@@ -140,7 +138,8 @@ fn saturated_disk_gets_each_byte_once() {
     {
         let broker = broker_with_slow_disk(partitions);
         let load = Load::start(&broker, partitions, in_flight, batch_bytes);
-        load.run(&broker, 100 << 20);
+        // The journal gets its files, and the bypass passes its trial.
+        load.run(&broker, 250 << 20);
         let (written, copied) = load.run(&broker, 150 << 20);
         assert!(written <= budget && copied <= 1.5, "{partitions} partitions: {written} written, {copied} copied");
     }
@@ -152,7 +151,8 @@ fn saturated_disk_gets_each_byte_once() {
 fn many_partitions_are_written_twice_with_few_and_evenly_spread_flushes() {
     let broker = broker_with_slow_disk(290);
     let load = Load::start(&broker, 290, 580, 4_000);
-    load.run(&broker, 120 << 20);
+    // The first drain of each log creates its directory.
+    load.run(&broker, 180 << 20);
     let flushes = || broker.core.io().stats().housekeeping.segment_flushes.get();
     let mut written = 0.0;
     let counts: Vec<u64> = (0..32)

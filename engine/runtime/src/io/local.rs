@@ -211,8 +211,8 @@ impl Notify {
     }
 }
 
-/// Runs `futures` concurrently in the calling task, and returns their results in order. Every wake-up polls all that are
-/// pending, so there should be only a few.
+/// Runs `futures` concurrently in the calling task, and returns their results in order. Every wake-up polls all that
+/// are pending, so there should be only a few.
 pub async fn join_all<F: Future>(futures: impl IntoIterator<Item = F>) -> Vec<F::Output> {
     let mut all = Vec::from_iter(futures.into_iter().map(|future| (Some(Box::pin(future)), None)));
     std::future::poll_fn(|cx| {

@@ -24,6 +24,8 @@ use crate::node::test_node::TestNode;
 
 /// The size of a value that makes a batch of just over 64 KiB.
 pub(super) const BATCH_BYTES: usize = 64 << 10;
+/// An interval at which the scrub of the backlog is substantial work for every disk.
+pub(super) const SCRUB_INTERVAL: Duration = Duration::from_secs(1);
 /// The topic of the measured producers. The backlog is in the topic of [`Broker`].
 const LIVE_TOPIC: &str = "live";
 
@@ -136,16 +138,18 @@ impl Machine {
         let world = Rc::new(World::new(1, Faults::none()));
         let node = world.add_node();
         let store = SimStore::default();
+        let scrub_interval_ms = SCRUB_INTERVAL.as_millis().to_string();
         let settings = [
-            ("log.scrub.interval.ms", if setup.scrubs { "604800000" } else { "-1" }),
+            ("log.scrub.interval.ms", if setup.scrubs { &scrub_interval_ms } else { "-1" }),
             ("log.cleaner.backoff.ms", "10"),
+            ("log.retention.check.interval.ms", "10"),
             ("remote.log.storage.system.enable", "true"),
             ("remote.log.manager.task.interval.ms", "100"),
         ];
         let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let config = NodeConfig {
             journal_bypass: setup.journal_bypass,
-            journal_bytes: (128 << 20) / setup.shards.max(2) as u64,
+            journal_bytes: (32 << 20) * setup.shards.max(4) as u64,
             memory_bytes: (256 << 20) * setup.shards as u64,
             settings: Settings::new(1, settings.into()).expect("the settings are valid"),
             remote_store: Some(Arc::new(store.clone())),

@@ -167,7 +167,8 @@ impl Disk {
         self.clock
     }
 
-    /// Sets the speed of the filesystem that contains `path`, or of each filesystem. Queued operations keep their times.
+    /// Sets the speed of the filesystem that contains `path`, or of each filesystem. Queued operations keep their
+    /// times.
     pub(super) fn set_profile(&mut self, path: Option<&Path>, profile: DiskProfile) {
         let only = path.map(|path| self.filesystem_of(self.resolve(path).expect("the path of the disk must exist")));
         for (number, filesystem) in self.filesystems.iter_mut().enumerate() {
@@ -177,8 +178,8 @@ impl Disk {
         }
     }
 
-    /// Queues an access to `inode` at `now`, and returns the nanoseconds until it ends. Returns `None` if the disk has no
-    /// profile.
+    /// Queues an access to `inode` at `now`, and returns the nanoseconds until it ends. Returns `None` if the disk has
+    /// no profile.
     pub(super) fn access_time(&mut self, now: Instant, inode: Inode, access: Access) -> Option<u64> {
         let number = self.filesystem_of(inode);
         Some(self.filesystems[number].queue.as_mut()?.submit(now, access, &mut self.random))

@@ -1,8 +1,8 @@
 //! The speed of a simulated disk.
 //!
-//! A disk serves its operations in arrival order. Each takes a share of the IOPS and of the bandwidth, and completes one
-//! latency after its turn. The latencies of different operations overlap. A cloud volume enforces its limits with token
-//! buckets, so that a short burst after idle time does not queue.
+//! A disk serves its operations in arrival order. Each takes a share of the IOPS and of the bandwidth, and completes
+//! one latency after its turn. The latencies of different operations overlap. A cloud volume enforces its limits with
+//! token buckets, so that a short burst after idle time does not queue.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! The state that all shards of a node share about one device.
 //!
-//! A shard measures its *durable writes*, for which producers wait, and publishes their sums every few milliseconds. Two
-//! state machines without I/O use them: `bypass` decides whether batches may bypass the journal, and `window` how much
-//! background work the device can take. `scheduler` divides that window, and `background` performs the operations.
+//! A shard measures its *durable writes*, for which producers wait, and publishes their sums every few milliseconds.
+//! Two state machines without I/O use them: `bypass` decides whether batches may bypass the journal, and `window` how
+//! much background work the device can take. `scheduler` divides that window, and `background` performs the operations.
 //!
 //! The *unloaded time* of a durable write is estimated from the fastest writes of its kind so far. A write's *slowdown*
 //! is its duration divided by that time. A device with spare capacity has a slowdown near 1, however slow it is and
@@ -188,8 +188,8 @@ impl Device {
         is_same || self.0.min_load_percent == 0 || times.is_some_and(|(own, other)| own <= other)
     }
 
-    /// Records an append of `bytes` on this shard, whose journal is on this device. The append's log has `backlog_bytes`
-    /// that are not durable yet.
+    /// Records an append of `bytes` on this shard, whose journal is on this device. The append's log has
+    /// `backlog_bytes` that are not durable yet.
     pub(crate) fn on_append(&self, bytes: usize, backlog_bytes: usize) {
         let totals = &mut self.0.unpublished.borrow_mut().0;
         totals.appends += 1;
@@ -243,6 +243,9 @@ impl Device {
         self.update(now, |shared| {
             shared.unloaded = [0, 1].map(|kind| self.0.unloaded.get()[kind].min(shared.unloaded[kind]));
             self.0.unloaded.set(shared.unloaded);
+            if let Ok(trip) = Duration::try_from_secs_f64(shared.unloaded[DurableWrite::Journal as usize].per_write) {
+                shared.scheduler.window.trip = trip;
+            }
             shared.scheduler.window.on_durable_writes(now, samples);
             self.0.max_slowdown.set(shared.scheduler.window.max_slowdown());
             shared.bypass.add(totals);

@@ -453,7 +453,7 @@ impl Journal {
     }
 
     /// Returns how urgently the journal needs the file that is being created, from 0 to 1. Without a spare file, that
-    /// reaches 1 when the current file is half full.
+    /// reaches 1 when three quarters of the current file are used.
     fn fill_urgency(&self) -> f64 {
         let state = self.state.borrow();
         let files = &state.files;
@@ -461,7 +461,7 @@ impl Journal {
         match state.current.as_ref().filter(|_| !files.unbounded && !is_awaited) {
             None => 1.0,
             Some(_) if !files.free.is_empty() => 0.25,
-            Some(current) => 2.0 * current.position as f64 / current.end as f64,
+            Some(current) => current.position as f64 / (0.75 * current.end as f64),
         }
     }
 

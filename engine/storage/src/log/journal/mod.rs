@@ -303,7 +303,10 @@ impl Journal {
                 self.prepare_file().await?;
             }
             let FileSwitch { file, header, ticket, .. } = self.switch_file();
+            let began = self.io.now();
             file.write_durable_retrying(&self.io, 0, header.encode()).await?;
+            // No later write finds the device idle if producers saturate it from the start.
+            self.config.device.on_durable_write(DurableWrite::Journal, began, self.io.now(), BLOCK);
             self.complete(ticket);
             for lane in 0..GROUPS_IN_FLIGHT {
                 let journal = self.clone();
@@ -450,6 +453,13 @@ impl Journal {
     /// Returns the arena from which this core's durable writes take their memory.
     pub fn arena(&self) -> &Arena {
         &self.arena
+    }
+
+    /// Returns true if the recent writes were faster than `limit`, and no append has waited longer for its flush.
+    pub(crate) fn is_faster_than(&self, limit: Duration) -> bool {
+        let state = self.state.borrow();
+        let oldest = state.in_flight.iter().find(|write| write.group.as_ref().is_some_and(|it| !it.entries.is_empty()));
+        state.write_time < limit && oldest.is_none_or(|write| self.io.coarse_now().since(write.opened) < limit)
     }
 
     /// Returns the device that holds the journal.

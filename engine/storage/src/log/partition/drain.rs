@@ -64,8 +64,8 @@ impl<'a> Pacing<'a> {
 
 /// Writes the log's batches that are durable only in the journal to its segments. Later batches may remain.
 ///
-/// If the active segment is being closed or drained, waits for that first, and lets the other drain pass the scheduler. Returns
-/// immediately if another task has locked the segment files.
+/// If the active segment is being closed or drained, waits for that first, and lets the other drain pass the scheduler.
+/// Returns immediately if another task has locked the segment files.
 pub(crate) async fn drain(io: &Io, log: &SharedLog, slots: &OpenFileSlots, pacing: &Pacing<'_>) -> io::Result<()> {
     let is_free = || {
         let activities = &mut log.borrow_mut().activities;

@@ -2,8 +2,9 @@
 //!
 //! Unlinking a large file can stall the durable writes of its device for hundreds of milliseconds. Such a file is
 //! therefore renamed to `@trash-<random number>` in its data directory. One task per filesystem then shortens it step
-//! by step, and unlinks it. Each step takes a turn in the device's scheduler. The task also pauses after a step, because
-//! a filesystem can do the work later, where the scheduler does not see it. Startup unlinks the files that the previous run left.
+//! by step, and unlinks it. Each step takes a turn in the device's scheduler. The task also pauses after a step,
+//! because a filesystem can do the work later, where the scheduler does not see it. Startup unlinks the files that the
+//! previous run left.
 //!
 //! Invariant: a file is shortened only if its rename is durable, it has no other name, and no other descriptor of any
 //! process refers to it. In every doubtful case the file is unlinked instead, which no reader can notice.

@@ -30,7 +30,8 @@ impl Fetcher {
         self.with_repair(log, offset, read).await
     }
 
-    /// Like [`Fetcher::read_within`], for a reader that takes at least one batch, and that can wait for an oversized one.
+    /// Like [`Fetcher::read_within`], for a reader that takes at least one batch, and that can wait for an oversized
+    /// one.
     pub(in crate::shard) async fn read_log_at_low_priority(
         &self,
         log: &SharedLog,

@@ -7,7 +7,7 @@
 //!
 //! A parked batch keeps the memory of its request, which the producers of other partitions need too. A stalled log
 //! therefore keeps only its oldest parked batches. A log that is merely busy keeps all of them, because the limit on
-//! request memory slows its producers down without an error.
+//! request memory slows its producers down without an error. So does every log while the journal is slow too.
 //!
 //! Invariants:
 //! - While a partition has parked batches, its later batches are parked behind them.
@@ -35,6 +35,9 @@ use crate::shard::storage::disk_errors::DiskHealth;
 
 /// How often parked batches are checked for their deadlines, a stall of their log and a change of its role.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The time of a journal write from which the whole disk counts as slow, so that a stalled log harms no other.
+const SLOW_JOURNAL_TIME: Duration = Duration::from_millis(100);
 
 /// A batch that has passed validation, and waits for its partition.
 pub(super) struct ParkedBatch {
@@ -160,12 +163,14 @@ impl ParkedBatches {
         expired
     }
 
-    /// If the partition's log is stalled, removes and returns its newest batches beyond 1/128 of the core's memory.
+    /// If only the partition's log is stalled, removes and returns its newest batches beyond 1/128 of the core's
+    /// memory.
     pub(super) fn take_excess(&self, id: PartitionId) -> VecDeque<ParkedBatch> {
         let partitions = self.context.partitions.borrow();
         let level = partitions.get(&id).map(|partition| self.store.tails.queue_level(&partition.log.borrow()));
         let mut queues = self.queues.borrow_mut();
-        let Some(queue) = queues.get_mut(&id).filter(|_| level == Some(QueueLevel::Stalled)) else {
+        let is_alone = || level == Some(QueueLevel::Stalled) && self.context.journal.is_faster_than(SLOW_JOURNAL_TIME);
+        let Some(queue) = queues.get_mut(&id).filter(|_| is_alone()) else {
             return VecDeque::new();
         };
         let max_bytes = self.context.memory_budget.share_bytes() / 2;

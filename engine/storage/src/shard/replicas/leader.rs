@@ -329,8 +329,8 @@ impl LogSender {
         sent
     }
 
-    /// Returns true if the partition's commits wait for the follower behind `link`: the follower is in the maximal ISR, or
-    /// the ISR is below its minimum.
+    /// Returns true if the partition's commits wait for the follower behind `link`: the follower is in the maximal ISR,
+    /// or the ISR is below its minimum.
     fn is_awaited(&self, link: &Link, id: PartitionId) -> bool {
         let partitions = self.context.partitions.borrow();
         let replica = partitions.get(&id).and_then(|it| it.replicated.as_ref()).map(|it| it.replica());

@@ -1,12 +1,13 @@
 //! Decides which logs bypass the journal and write their batches directly to their segments.
 //!
 //! A direct write halves the bytes written, but adds a flush before the acknowledgement. By default it is therefore used
-//! only while [the journal's device](crate::log::journal::device) gains from it, and only for logs that have enough data
-//! waiting to make the flush worthwhile. A log counts as busy for seconds, because each return from the journal needs a
-//! checkpoint.
+//! only while [the journal's device](crate::log::journal::device) gains from it, and only for logs that have enough
+//! data waiting to make the flush worthwhile. A log counts as busy for seconds, because each return from the journal
+//! needs a checkpoint.
 //!
 //! A log's batches wait from its entry until its earlier batches are drained. A log with many of those is therefore
-//! drained first, while its new batches still take the journal. A few logs are admitted at a time, the busiest first.
+//! drained first, while its new batches still take the journal. On a saturated disk, such a drain would fall behind the
+//! appends, so it only gets a head start. A few logs are admitted at a time, the busiest first.
 //!
 //! Startup recovery reads every batch written this way since the last checkpoint. A disk reads at least as fast as it
 //! writes durably, so limiting the time between checkpoints limits that work, for any number of shards and disks.
@@ -34,6 +35,8 @@ use crate::shard::context::ShardContext;
 const HOLD_TIME: Duration = Duration::from_secs(5);
 /// Like [`HOLD_TIME`], after a batch that [`BypassPolicy::MinBatch`] selects.
 const MIN_BATCH_HOLD_TIME: Duration = Duration::from_millis(20);
+/// How long the drain of a log runs before that log enters the bypass anyway.
+const DRAIN_HEAD_START: Duration = Duration::from_millis(100);
 /// How long a log may enter the bypass after the drain that has admitted it.
 const ADMISSION_TIME: Duration = Duration::from_secs(1);
 /// The bytes of extents that a node's shards together may leave without a checkpoint for any time.
@@ -103,8 +106,8 @@ pub(crate) struct JournalBypass {
     flushing: Cell<usize>,
     /// Number of logs that are bypassing the journal now.
     writers: Cell<usize>,
-    /// The busy logs that must be drained before they enter the bypass. The value is true while that drain runs.
-    candidates: RefCell<BTreeMap<PartitionId, bool>>,
+    /// The busy logs that must be drained before they enter the bypass. Each has the start of that drain, if it runs.
+    candidates: RefCell<BTreeMap<PartitionId, Option<Instant>>>,
     /// Number of such drains.
     admissions: Cell<usize>,
 }
@@ -181,12 +184,13 @@ impl JournalBypass {
             return true;
         }
         let mut candidates = self.candidates.borrow_mut();
-        if !candidates.contains_key(&log.id) {
-            candidates.insert(log.id, false);
-            if self.admissions.get() < self.store.descriptors.drains {
-                self.admissions.update(|admissions| admissions + 1);
-                self.context.io.spawn(Class::Background, self.clone().admit_candidates());
-            }
+        if let Some(began) = candidates.get(&log.id) {
+            return began.is_some_and(|began| now.since(began) >= DRAIN_HEAD_START);
+        }
+        candidates.insert(log.id, None);
+        if self.admissions.get() < self.store.descriptors.drains {
+            self.admissions.update(|admissions| admissions + 1);
+            self.context.io.spawn(Class::Background, self.clone().admit_candidates());
         }
         false
     }
@@ -214,10 +218,10 @@ impl JournalBypass {
         let may_drain = self.is_open() && !self.health.reserve().needs_growth() && !self.context.stopping.get();
         let is_wanted = |log: &Log| may_drain && !log.is_broken() && self.is_wanted(log, now);
         candidates
-            .retain(|id, is_running| *is_running || partitions.get(id).is_some_and(|it| is_wanted(&it.log.borrow())));
-        let waiting = candidates.iter_mut().filter(|(_, is_running)| !**is_running);
-        let (id, is_running) = waiting.max_by_key(|(id, _)| partitions[*id].log.borrow().bypass.average_backlog())?;
-        *is_running = true;
+            .retain(|id, began| began.is_some() || partitions.get(id).is_some_and(|it| is_wanted(&it.log.borrow())));
+        let waiting = candidates.iter_mut().filter(|(_, began)| began.is_none());
+        let (id, began) = waiting.max_by_key(|(id, _)| partitions[*id].log.borrow().bypass.average_backlog())?;
+        *began = Some(now);
         Some(partitions[id].log.clone())
     }
 

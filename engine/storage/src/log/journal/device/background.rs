@@ -24,6 +24,9 @@ const WRITE_RECHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// The same for a read. There can be many, and they never become urgent.
 const READ_RECHECK_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The bytes that drains may have in flight whatever the window, just before they become urgent.
+const MAX_EXTRA_BYTES: f64 = (8 * SEGMENT_WRITE_BYTES) as f64;
+
 /// An operation's place in the scheduler, which it leaves when this is dropped.
 pub(crate) struct Turn<'a> {
     device: &'a Device,
@@ -44,19 +47,21 @@ fn piece_len(rest: usize, operation_bytes: usize) -> usize {
 }
 
 impl Device {
-    /// Waits until the scheduler starts an operation of `work` on `bytes`, or until `is_urgent` returns true.
+    /// Waits until the scheduler starts an operation of `work` on `bytes`, or until its class has less in flight than
+    /// `extra_bytes` returns.
     async fn wait_for_turn<'a>(
         &'a self,
         io: &'a Io,
         work: DiskWork,
         bytes: usize,
-        is_urgent: Option<&dyn Fn() -> bool>,
+        extra_bytes: Option<&dyn Fn() -> usize>,
     ) -> Turn<'a> {
         let began = io.now();
         let turn = Turn { device: self, io, ticket: self.lock().scheduler.submit(work, bytes) };
         let has_started = |now: Instant| {
-            let is_urgent = work == DiskWork::Urgent || is_urgent.is_some_and(|is_urgent| is_urgent());
-            self.update(now, |shared| is_urgent.then(|| shared.scheduler.start(now, turn.ticket)));
+            let extra_bytes =
+                if work == DiskWork::Urgent { usize::MAX } else { extra_bytes.map_or(0, |bytes| bytes()) };
+            self.update(now, |shared| shared.scheduler.start_within(now, turn.ticket, extra_bytes));
             !self.lock().scheduler.is_waiting(turn.ticket)
         };
         let stats = &self.0.stats.work[work as usize];
@@ -65,7 +70,7 @@ impl Device {
                 true => Poll::Ready(()),
                 false => Poll::Pending,
             });
-            let interval = if is_urgent.is_some() { WRITE_RECHECK_INTERVAL } else { READ_RECHECK_INTERVAL };
+            let interval = if extra_bytes.is_some() { WRITE_RECHECK_INTERVAL } else { READ_RECHECK_INTERVAL };
             let recheck = async {
                 io.sleep(interval).await;
                 while !has_started(io.now()) {
@@ -88,7 +93,7 @@ impl Device {
     }
 
     /// Returns true if further operations of `work` would not have to queue.
-    pub(crate) fn has_room_for(&self, work: DiskWork) -> bool {
+    pub(crate) fn has_capacity_for(&self, work: DiskWork) -> bool {
         !self.lock().scheduler.has_waiting(work)
     }
 
@@ -96,8 +101,8 @@ impl Device {
         self.lock().scheduler.window.operation_bytes(now)
     }
 
-    /// Reads like [`File::read_skipping_bad_blocks`]. If the read is too large for the window, its pieces run concurrently
-    /// and are copied into the result.
+    /// Reads like [`File::read_skipping_bad_blocks`]. If the read is too large for the window, its pieces run
+    /// concurrently and are copied into the result.
     ///
     /// # Errors
     /// On resource exhaustion or a disk failure.
@@ -147,7 +152,8 @@ pub(crate) struct BackgroundWrite<'a> {
     pub io: &'a Io,
     pub device: &'a Device,
     pub work: DiskWork,
-    /// Returns how far the task has fallen behind, from 0. Its writes grow with that, and from 1 on they never wait.
+    /// Returns how far the task has fallen behind, from 0. Its writes grow with that, and drains may increasingly
+    /// exceed the window. From 1 on, they never wait.
     pub urgency: &'a dyn Fn() -> f64,
     /// Returns true if another task waits for this one. Its writes then keep their size, but never wait.
     pub is_awaited: &'a dyn Fn() -> bool,
@@ -172,9 +178,14 @@ impl<'a> BackgroundWrite<'a> {
     /// If a write fails. Any part of `bytes` may have been written.
     pub(crate) async fn write(&self, file: &File, mut position: u64, mut bytes: Bytes) -> io::Result<()> {
         let BackgroundWrite { io, device, work, urgency, is_awaited } = *self;
+        let extra_bytes = || match urgency() {
+            urgency if urgency >= 1.0 || is_awaited() => usize::MAX,
+            urgency if work == DiskWork::Drain => (urgency * urgency * MAX_EXTRA_BYTES) as usize,
+            _ => 0,
+        };
         while !bytes.is_empty() {
             let len = piece_len(bytes.len(), self.operation_bytes());
-            let _turn = device.wait_for_turn(io, work, len, Some(&|| urgency() >= 1.0 || is_awaited())).await;
+            let _turn = device.wait_for_turn(io, work, len, Some(&extra_bytes)).await;
             let began = io.now();
             file.write_at(position, bytes.split_to(len)).await?;
             device.on_write(io.now().since(began), len);

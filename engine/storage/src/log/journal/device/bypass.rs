@@ -12,6 +12,7 @@
 //!    the device has never shown the bandwidth to write the present load twice, or the gain holds under congestion.
 
 use std::collections::VecDeque;
+use std::mem::discriminant;
 use std::time::Duration;
 
 use engine_runtime::io::Instant;
@@ -157,15 +158,25 @@ impl BypassControl {
         self.period.background_bytes += bytes as u64;
     }
 
-    /// Returns true if batches may bypass the journal. `scale` multiplies the thresholds for a trial, and is 1 except in
-    /// tests.
+    /// Returns true if batches may bypass the journal. `scale` multiplies the thresholds for a trial, and is 1 except
+    /// in tests.
     pub(super) fn decide(&mut self, now: Instant, scale: f64) -> bool {
         if now.since(self.period_start) >= PERIOD {
             self.close_period(now, scale);
             let recent = self.recent.iter().fold(Totals::default(), Totals::plus);
             if recent.seconds >= scale * RECENT_SECONDS {
                 self.best_rate = self.best_rate.max(recent.write_rate());
-                self.phase = self.next_phase(now, &recent, scale);
+                let phase = self.next_phase(now, &recent, scale);
+                if discriminant(&phase) != discriminant(&self.phase) {
+                    tracing::debug!(
+                        ?phase,
+                        ?recent,
+                        self.best_rate,
+                        self.needed_rate,
+                        "the journal bypass has a new phase"
+                    );
+                }
+                self.phase = phase;
             }
         }
         self.phase != Phase::Journal

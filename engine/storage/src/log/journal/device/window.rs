@@ -1,13 +1,13 @@
-//! Finds the bytes of background work that a device can have in flight without delaying producers much. This module does
-//! no I/O.
+//! Finds the bytes of background work that a device can have in flight without delaying producers much. This module
+//! does no I/O.
 //!
-//! A durable write is *undisturbed* if no background work overlaps it. The slowdown of such writes is the *baseline*. It
-//! includes every delay that is not the fault of background work: a busy CPU, a slow phase of the device, and the queue
-//! of the producers' own writes. Any other write is *slow* if its slowdown is well above the baseline. After each period,
-//! the window shrinks if more than a few writes were slow. Otherwise it grows, if it has held work back.
+//! A durable write is *undisturbed* if no background work overlaps it. The slowdown of such writes is the *baseline*.
+//! It includes every delay that is not the fault of background work: a busy CPU, a slow phase of the device, and the
+//! queue of the producers' own writes. Any other write is *slow* if its slowdown is well above the baseline. After each
+//! period, the window shrinks if more than a few writes were slow. Otherwise it grows, if it has held work back.
 //!
-//! Continuous background work leaves no undisturbed write, and the baseline would become stale. A *probe* then holds all
-//! work back until one write is undisturbed, as BBR does to measure the round-trip time of an empty network.
+//! Continuous background work leaves no undisturbed write, and the baseline would become stale. A *probe* then holds
+//! all work back until one write is undisturbed, as BBR does to measure the round-trip time of an empty network.
 //!
 //! A second, larger window applies while there are no producers. It keeps the time of an operation moderate, for the
 //! first produce request after a pause and for the metadata log.
@@ -30,8 +30,9 @@ const TOLERANCE: f64 = 2.5;
 const WRITES_PER_SLOW_WRITE: u32 = 32;
 /// How long producers count as active after a durable write.
 const ACTIVE_TIME: Duration = Duration::from_secs(1);
-/// The duration above which an operation is slow while there are no producers.
-const MAX_IDLE_OPERATION_TIME: Duration = Duration::from_millis(100);
+/// Without producers, an operation is slow if it takes more than this time, and more than this many trips.
+const IDLE_OPERATION_TIME: Duration = Duration::from_millis(10);
+const IDLE_OPERATION_TRIPS: u32 = 4;
 /// The time without an undisturbed write after which a probe begins.
 const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a probe waits for a write to begin, in addition to the time that the operations in flight need.
@@ -68,6 +69,8 @@ pub(super) struct Window {
     /// The size in bytes while producers are active, and while they are not.
     busy_bytes: usize,
     idle_bytes: usize,
+    /// The time of the fastest durable write. The default applies to a device without a journal.
+    pub trip: Duration,
     baseline: f64,
     producers_until: Instant,
     /// The time of the last undisturbed write or probe.
@@ -85,6 +88,7 @@ impl Default for Window {
         Window {
             busy_bytes: MIN_OPERATION_BYTES,
             idle_bytes: INITIAL_IDLE_WINDOW_BYTES,
+            trip: IDLE_OPERATION_TIME,
             baseline: 1.0,
             producers_until: Instant::default(),
             measured_at: Instant::default(),
@@ -126,7 +130,7 @@ impl Window {
     /// Records a background operation that has taken `duration`.
     pub(super) fn on_operation(&mut self, now: Instant, duration: Duration) {
         if now >= self.producers_until {
-            self.has_slow_operation |= duration > MAX_IDLE_OPERATION_TIME;
+            self.has_slow_operation |= duration > IDLE_OPERATION_TIME.max(IDLE_OPERATION_TRIPS * self.trip);
             if now.since(self.period_start) >= PERIOD.max(duration) {
                 self.idle_bytes =
                     self.end_period(now, self.idle_bytes, self.has_slow_operation).max(SEGMENT_WRITE_BYTES);
@@ -229,7 +233,7 @@ mod tests {
             }
             disk.window.bytes(disk.now)
         };
-        assert!((1_500_000..3_000_000).contains(&settle(25e6)));
+        assert!((3_000_000..6_000_000).contains(&settle(125e6)));
         assert_eq!(settle(2e9), MAX_WINDOW_BYTES);
     }
 }

@@ -4,8 +4,9 @@
 //! the checksum ranges that the next reads will need into the [read cache](super::read_cache). Those reads are still
 //! planned from the log's current state. Readers at the same offset share the position and the pieces.
 //!
-//! The *depth* is the number of reads that are loaded in advance. It doubles whenever the reader has had to wait for the
-//! disk, while the device's window and the cache have room. It halves when they have none, or when the reader is slow.
+//! The *depth* is the number of reads that are loaded in advance. It doubles whenever the reader has had to wait for
+//! the disk, while the device's window and the cache have capacity. It halves when they have none, or when the reader
+//! is slow.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -82,8 +83,8 @@ pub(super) fn schedule_expiry(io: &Io, opened: &OpenSegments) {
     }
 }
 
-/// Returns the same batches as [`super::read`], but uses the read cache, and reads ahead of a sequential read. An urgent
-/// read does neither, because it must not wait for another reader's turn in the scheduler.
+/// Returns the same batches as [`super::read`], but uses the read cache, and reads ahead of a sequential read. An
+/// urgent read does neither, because it must not wait for another reader's turn in the scheduler.
 pub(crate) async fn read_sequentially(
     io: &Io,
     log: &SharedLog,
@@ -97,10 +98,11 @@ pub(crate) async fn read_sequentially(
     let cache = &opened.0.read_cache;
     let next_depth = |position: &mut Position| {
         position.is_used = true;
-        let has_room = cache.has_room_to_read_ahead() && opened.device_of(&log.borrow().dir).has_room_for(bounds.work);
+        let has_capacity =
+            cache.may_read_further_ahead() && opened.device_of(&log.borrow().dir).has_capacity_for(bounds.work);
         let is_slow = io.coarse_now().since(position.reached_at) >= SLOW_READER_TIME;
         match position.depth {
-            depth if is_slow || !has_room => depth / 2,
+            depth if is_slow || !has_capacity => depth / 2,
             depth if cache.has_loaded(id, bounds.offset) => depth,
             depth => 2 * depth,
         }
@@ -117,8 +119,8 @@ pub(crate) async fn read_sequentially(
     Ok(outcome)
 }
 
-/// Remembers the position of the read `next`, and starts to load the pieces of `depth` reads from there. `was_cached` is
-/// false if the reader has just used the disk.
+/// Remembers the position of the read `next`, and starts to load the pieces of `depth` reads from there. `was_cached`
+/// is false if the reader has just used the disk.
 fn expect_read(io: &Io, log: &SharedLog, opened: &OpenSegments, next: ReadBounds, depth: usize, was_cached: bool) {
     let key = (log.borrow().id, next.offset);
     if !needs_disk(log, next) {

@@ -129,7 +129,7 @@ impl ReadCache {
     }
 
     /// Returns true if the pieces that no reader has used yet take less than half of the cache's memory.
-    pub(super) fn has_room_to_read_ahead(&self) -> bool {
+    pub(super) fn may_read_further_ahead(&self) -> bool {
         self.unused_bytes.get() < self.budget.limit(Class::DiskReads) / 2
     }
 

@@ -452,16 +452,19 @@ impl Journal {
         Ok(file)
     }
 
-    /// Returns how urgently the journal needs the file that is being created, from 0 to 1. Without a spare file, that
-    /// reaches 1 when three quarters of the current file are used.
-    fn fill_urgency(&self) -> f64 {
+    /// Returns how urgently the journal needs the file of which the share `filled` has been zero-filled. Without a spare
+    /// file, the filling should keep pace with the current file, and end before three quarters of that file are used.
+    fn fill_urgency(&self, filled: f64) -> f64 {
         let state = self.state.borrow();
         let files = &state.files;
         let is_awaited = files.large_waiting != [0; 2] || files.reserved_for_copies > 0 || state.growth.is_for_batch();
         match state.current.as_ref().filter(|_| !files.unbounded && !is_awaited) {
             None => 1.0,
             Some(_) if !files.free.is_empty() => 0.25,
-            Some(current) => current.position as f64 / (0.75 * current.end as f64),
+            Some(current) => {
+                let due = current.position as f64 / (0.75 * current.end as f64);
+                (due - filled).max(8.0 * due - 7.0)
+            }
         }
     }
 
@@ -469,10 +472,10 @@ impl Journal {
     async fn fill(&self, file: &File, from: u64, to: u64) -> io::Result<()> {
         file.allocate(from, to - from).await?;
         let zeros = Buffer::zeroed(SEGMENT_WRITE_BYTES).freeze();
-        let urgency = || self.fill_urgency();
-        let writes =
-            BackgroundWrite { urgency: &urgency, ..BackgroundWrite::new(&self.io, self.device(), DiskWork::Fill) };
         for position in (from..to).step_by(zeros.len()) {
+            let urgency = || self.fill_urgency(position as f64 / to as f64);
+            let writes =
+                BackgroundWrite { urgency: &urgency, ..BackgroundWrite::new(&self.io, self.device(), DiskWork::Fill) };
             writes.write(file, position, zeros.slice(..zeros.len().min((to - position) as usize))).await?;
         }
         file.sync().await

@@ -14,7 +14,7 @@ use engine_control::controller::{ControllerReply, ControllerRequest};
 use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::configs::topic_configs::is_read_only;
 use engine_metadata::metadata::image::Topic;
-use engine_metadata::metadata::mirrors::{Mirror, Phase, check_name};
+use engine_metadata::metadata::mirrors::{Mirror, Phase, StopReason, check_name};
 use engine_runtime::io::YieldBudget;
 use engine_storage::log::PartitionId;
 use engine_storage::shard::message::MirrorProgress;
@@ -142,6 +142,10 @@ fn cuts(image: &MetadataImage, name: &str, now_ms: i64) -> Result<Cuts, ApiError
         source_topic_id: mirrored.source_id.to_string(),
         age_ms: u64::try_from(now_ms - at_ms).unwrap_or(0),
         partitions: cuts.map(|(id, cut)| (cut, image.mirrors.position(id).last_epoch(cut, None))).collect(),
+        has_diverged: image
+            .mirrors
+            .positions_of(id)
+            .any(|(_, position)| position.stop.as_ref().is_some_and(|stop| stop.reason == StopReason::Diverged)),
     })
 }
 
@@ -230,13 +234,15 @@ impl Call<'_> {
         drop(connection);
         let source = Source::new(self.mirroring, self.name, Some(&source_cluster_id));
         let conflicts = || metadata.topics.keys().filter(|name| self.image.topic(name).is_some());
+        let trial = Box::pin(trial::run(self.mirroring, source, &settings, &mut patterns, &metadata)).await;
         let created = Created {
             source_cluster_id: source_cluster_id.clone(),
             topics: metadata.topics.len(),
             partitions: metadata.topics.values().flatten().map(|topic| topic.leaders.len()).sum(),
             conflicts: conflicts().count(),
             conflicting_topics: conflicts().take(MAX_LISTED).cloned().collect(),
-            problems: Box::pin(trial::run(self.mirroring, source, &settings, &mut patterns, &metadata)).await,
+            problems: trial.problems,
+            some_range_grants: trial.some_range_grants,
         };
         if !is_dry_run {
             let now_ms = self.mirroring.io().wall_clock_ms();
@@ -301,7 +307,7 @@ impl Call<'_> {
             };
             let stranded_offsets = match is_copy {
                 true => source.is_some_and(|source| self.is_unchanged_copy(topic, source, &progress)).then_some(0),
-                false => cuts.as_ref().ok().zip(logs.as_deref()).map(|(cuts, logs)| count_stranded(cuts, logs)),
+                false => cuts.as_ref().ok().zip(logs.as_deref()).and_then(|(cuts, logs)| count_stranded(cuts, logs)),
             };
             let sentence = |error| failed(error).message.unwrap_or_default().to_string();
             let change = match source {
@@ -412,11 +418,11 @@ impl Call<'_> {
 }
 
 /// Returns the offsets of `logs` beyond the source's `cuts`, including all of a partition that the source has not
-/// copied.
-fn count_stranded(cuts: &Cuts, logs: &[&MirrorProgress]) -> u64 {
+/// copied. Returns `None` if a log has lost its history, because its records below the cut may then be others (M27).
+fn count_stranded(cuts: &Cuts, logs: &[&MirrorProgress]) -> Option<u64> {
     let stranded = |(partition, log): (usize, &&MirrorProgress)| {
         let cut = cuts.partitions.get(partition).map_or(0, |(cut, _)| *cut);
-        log.end.saturating_sub(cut.max(log.start)).max(0) as u64
+        (log.end >= cut && !cuts.has_diverged).then(|| log.end.saturating_sub(cut.max(log.start)).max(0) as u64)
     };
-    logs.iter().enumerate().map(stranded).fold(0, u64::saturating_add)
+    logs.iter().enumerate().map(stranded).try_fold(0, |total, offsets| Some(u64::saturating_add(total, offsets?)))
 }

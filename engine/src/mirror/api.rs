@@ -134,6 +134,9 @@ pub struct Created {
     /// Clauses that say which steps of a round would fail, with the remedy.
     #[serde(default)]
     pub problems: Vec<String>,
+    /// Descriptions of some of the ACLs to copy that allow access from an address range. The source may ignore them.
+    #[serde(default)]
+    pub some_range_grants: Vec<String>,
 }
 
 /// The result for one topic of a resync or an attach.
@@ -338,6 +341,9 @@ pub struct Cuts {
     pub age_ms: u64,
     /// For each partition, its cut and the last leader epoch that it has copied.
     pub partitions: Vec<(i64, i32)>,
+    /// True if the other cluster had lost or changed records below a cut when the topic was sealed (M10).
+    #[serde(default)]
+    pub has_diverged: bool,
 }
 
 /// Selects the next part of one log, for `corelog mirror verify`.

@@ -15,8 +15,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use engine_client::error::check;
 use engine_client::metadata::{EARLIEST, LATEST};
+use engine_metadata::metadata::features;
 use engine_metadata::metadata::mirrors::{Position, Stop};
 use engine_runtime::io::{BYTES_PER_COST, Class, Instant, Io, SharedRateLimiter, YieldBudget};
+use engine_runtime::version::Version;
 use engine_storage::shard::mirroring::Leadership;
 use engine_storage::shard::{BatchSummary, MirroredLog, Refusal, Shard};
 use futures_lite::future::or;
@@ -326,7 +328,9 @@ impl Link {
         partition.asked_end = log.end;
         let source_start = partition.copy.wanted_start().min(log.end);
         let required_start = partition.copy.required_start(mirroring.image().mirrors.position(at.id));
-        let released = match self.copier.copies_offsets.get() && !log.is_short_of_space {
+        // At level 1, the links between brokers cannot carry the release of a start.
+        let can_wait = !log.is_short_of_space && features::version(&mirroring.image()) >= Version::V2;
+        let released = match self.copier.copies_offsets.get() && can_wait {
             true => partition.report.released_start.get().max(required_start).max(log.start),
             false => source_start,
         };

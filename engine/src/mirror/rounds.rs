@@ -215,6 +215,8 @@ impl Rounds {
         while let Some(before) = mirror() {
             let began = mirroring.io().now();
             let exclude_patterns = mirroring.image().mirrors.exclude_patterns.clone();
+            // A round that seals a topic is followed at once by one that counts its stranded offsets.
+            let topics = mirroring.image().mirrors.topics.clone();
             let mut problems = Vec::new();
             if let Err(error) = self.round(&before, &mut problems).await {
                 problems.push(describe(&error));
@@ -224,8 +226,8 @@ impl Rounds {
             }
             runner.findings.borrow_mut().problems = problems;
             runner.findings.borrow_mut().ended_round_began = began;
-            let topics = mirroring.image().mirrors.topics.clone();
-            let is_promoting = topics.values().any(|topic| matches!(topic.phase, Phase::Promoting { .. }));
+            let is_promoting =
+                mirroring.image().mirrors.topics.values().any(|topic| matches!(topic.phase, Phase::Promoting { .. }));
             let has_changed = || {
                 mirror().is_none_or(|now| now.settings != before.settings)
                     || !mirroring.image().mirrors.topics.ptr_eq(&topics)

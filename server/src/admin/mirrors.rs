@@ -115,13 +115,16 @@ impl AdminClient {
 
     /// Fails if the cluster may have a broker of version 0.1.0, which would ignore the pattern `excluded_topics`.
     pub(crate) fn check_exclusion(&self, excluded_topics: &str) -> AdminResult<()> {
-        if excluded_topics.is_empty()
-            || self.versions(Target::Any)?.is_none_or(|it| it.finalized >= Version::V2.level())
-        {
+        if excluded_topics.is_empty() || !self.is_at_level_1()? {
             return Ok(());
         }
         let message = "--exclude-topics needs corelog.version 2. Run `corelog cluster upgrade`, or narrow --topics";
         Err(AdminError::from_code(ErrorCode::UnsupportedVersion, Some(message)))
+    }
+
+    /// Returns true if the cluster has not finalized level 2 of `corelog.version`.
+    pub(crate) fn is_at_level_1(&self) -> AdminResult<bool> {
+        Ok(self.versions(Target::Any)?.is_some_and(|it| it.finalized < Version::V2.level()))
     }
 
     /// Replaces the settings `before` by `after`, and the excluded topics if some are given. With `retries`, the

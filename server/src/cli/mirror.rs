@@ -286,7 +286,8 @@ fn create(client: &ClientArgs, args: CreateArgs) -> Outcome {
         return Err(format!("The mirror {name} exists. Change it with `corelog mirror alter`").into());
     }
     let found = admin.create_mirror(&name, &settings, &excluded, dry_run)?;
-    let Created { source_cluster_id, topics, partitions, conflicts, conflicting_topics, problems } = &found;
+    let Created { source_cluster_id, topics, partitions, conflicts, conflicting_topics, problems, some_range_grants } =
+        &found;
     if dry_run && *source_cluster_id == admin.cluster()?.cluster_id {
         let remedy = format!("Check bootstrap.servers in {name}.properties");
         return Err(format!("The source has the id of this cluster, {source_cluster_id}. {remedy}").into());
@@ -304,6 +305,13 @@ fn create(client: &ClientArgs, args: CreateArgs) -> Outcome {
              group offsets are copied.",
             count(conflicts, "topic"),
             some_of(conflicting_topics, *conflicts)
+        ));
+    }
+    if !some_range_grants.is_empty() {
+        note(&format!(
+            "Warning: ACLs for address ranges allow access here, even if the source ignores them, as Kafka before 4.4 \
+             and corelog.version 1 do. Delete them on the source unless you want that: {}.",
+            some_range_grants.join("; ")
         ));
     }
     problems.iter().for_each(|problem| note(&format!("Problem: {}", with_period(problem))));
@@ -353,6 +361,9 @@ fn alter(client: &ClientArgs, args: AlterArgs) -> Outcome {
         &json!({ "dry_run": args.dry_run, "name": name, "settings": after, "excluded_topics": excluded }),
         |_| {
             let mut lines = vec![status::describe_settings(&after, excluded)];
+            if !status.excluded_topics.is_empty() && *excluded != status.excluded_topics {
+                lines.push(format!("This replaces the earlier --exclude-topics '{}'.", status.excluded_topics));
+            }
             if after.is_paused {
                 lines.push(
                     "The mirror is paused. The source's retention can delete records that are not copied.".into(),

@@ -190,6 +190,13 @@ impl Defect {
     }
 }
 
+impl AclRule {
+    /// Returns true if the rule allows access from an address range, which version 0.1.0 has stored without an effect.
+    pub fn is_range_grant(&self) -> bool {
+        self.permission == Permission::Allow && matches!(Host::parse(&self.host), Host::Range(..))
+    }
+}
+
 impl std::fmt::Display for AclBinding {
     /// Shortens long names, and replaces control characters.
     fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

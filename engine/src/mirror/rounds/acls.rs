@@ -103,6 +103,11 @@ impl SourceAcls {
         read.await.context("cannot read the source's ACLs")
     }
 
+    /// Returns the ACLs that allow access from an address range. Only Kafka 4.4 and level 2 of Corelog enforce them.
+    pub(super) fn range_grants(&self) -> impl Iterator<Item = &AclBinding> {
+        self.0.iter().filter(|acl| acl.rule.is_range_grant())
+    }
+
     /// Checks that this cluster can store all these ACLs, and would deny every request that they deny.
     pub(super) fn check_enforceable(&self, mirroring: &Mirroring) -> Result<()> {
         let image = mirroring.image();

@@ -187,6 +187,8 @@ async fn inspect(
             "this cluster has deleted records of {} that the source still has; raise --max-disk and `resync`",
             name()
         );
+        // A sealed partition no longer follows the source's start, so deleted records would stay.
+        ensure!(local.start >= offset_of(&starts, lookup)?, "{} still has records that the source has deleted", name());
         ends.insert(lookup.id, end);
     }
     Ok(Settled { promotions, ends })

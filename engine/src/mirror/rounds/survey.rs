@@ -159,9 +159,9 @@ impl Surveyor {
 
 fn describe_rebuild(topic: &str) -> String {
     format!(
-        "nothing is copied, because the source has lost {topic} and has no other topic from that time, as after a \
-         restart on empty disks; keep this cluster's data with `failover`, or accept the source's new state with \
-         `resync` or --exclude-topics"
+        "nothing is copied, because the source has lost {topic} and no other topic is known to be from that time, \
+         as after a restart on empty disks; keep this cluster's data with `failover`, or accept the source's new state \
+         with `resync` or --exclude-topics"
     )
 }
 

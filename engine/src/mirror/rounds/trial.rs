@@ -5,21 +5,28 @@ use super::brokers::SourceBrokers;
 use super::offsets::GroupReader;
 use super::topics::{MAX_TOPICS_PER_REQUEST, read_configs};
 use crate::mirror::Mirroring;
-use crate::mirror::api::MirrorSettings;
+use crate::mirror::api::{MAX_LISTED, MirrorSettings};
 use crate::mirror::patterns::Patterns;
 use crate::mirror::source::{Source, SourceMetadata, describe};
 
-/// Returns a clause for each step that fails. It reads the configs of only the first topics.
+/// See the fields of [`Created`](crate::mirror::api::Created).
+#[derive(Default)]
+pub(in crate::mirror) struct Trial {
+    pub problems: Vec<String>,
+    pub some_range_grants: Vec<String>,
+}
+
+/// Tries each step. It reads the configs of only the first topics.
 pub(in crate::mirror) async fn run(
     mirroring: &Mirroring,
     source: Source,
     settings: &MirrorSettings,
     patterns: &mut Patterns,
     metadata: &SourceMetadata,
-) -> Vec<String> {
+) -> Trial {
     let mut brokers = SourceBrokers::new(source);
     if let Err(error) = brokers.refresh().await {
-        return vec![describe(&error)];
+        return Trial { problems: vec![describe(&error)], ..Trial::default() };
     }
     let mut problems = Vec::new();
     let names = Vec::from_iter(metadata.topics.keys().take(MAX_TOPICS_PER_REQUEST).map(String::as_str));
@@ -33,12 +40,15 @@ pub(in crate::mirror) async fn run(
         problems.extend(read.as_ref().err().map(describe));
         problems.extend(reader.problems());
     }
+    let mut some_range_grants = Vec::new();
     if settings.copies_acls {
         let read = async {
             acls::check_direction(mirroring, &mut brokers).await?;
-            SourceAcls::read(mirroring, &mut brokers, true).await?.check_enforceable(mirroring)
+            let acls = SourceAcls::read(mirroring, &mut brokers, true).await?;
+            some_range_grants.extend(acls.range_grants().take(MAX_LISTED).map(ToString::to_string));
+            acls.check_enforceable(mirroring)
         };
         problems.extend(read.await.err().as_ref().map(describe));
     }
-    problems
+    Trial { problems, some_range_grants }
 }

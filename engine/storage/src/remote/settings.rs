@@ -142,8 +142,15 @@ pub fn describe(record: &MetadataRecord) -> String {
             format!("quota {key}={} of {}", value.unwrap_or_default(), names.collect::<Vec<_>>().join(" and "))
         }
         MetadataRecord::Acl { binding: AclBinding { resource, rule }, .. } => format!(
-            "ACL {:?} {:?} on {:?} {:?} {} for {} from {}",
-            rule.permission, rule.operation, resource.kind, resource.pattern, resource.name, rule.principal, rule.host
+            "ACL {:?} {:?} on {:?} {:?} {} for {} from {}{}",
+            rule.permission,
+            rule.operation,
+            resource.kind,
+            resource.pattern,
+            resource.name,
+            rule.principal,
+            rule.host,
+            if rule.is_range_grant() { " (this range had no effect below corelog.version 2)" } else { "" }
         ),
         _ => "a metadata record of another kind".to_owned(),
     }

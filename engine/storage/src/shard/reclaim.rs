@@ -4,6 +4,8 @@
 //! the obsolete records. A replica that is short of space therefore seals its active segment and asks its leader, which
 //! may be itself. The reply says how much of the log will become free. `storage::max_disk` deletes no record on account
 //! of that part, and evicts it once it is uploaded.
+//!
+//! The active segments of a mirror's copies are sealed too, so that they can be deleted before any only copy (M25).
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -19,6 +21,7 @@ use super::message::{ReclaimPart, Reply, Request};
 use super::storage::LogStore;
 use super::storage::disk_quota::DiskQuota;
 use super::storage::housekeeping::Housekeeper;
+use super::storage::max_disk::is_mirrored;
 use super::tiering::uploads::Uploader;
 use super::upcalls::{RequestRouter, Upcall};
 use crate::log::partition::SharedLog;
@@ -73,7 +76,7 @@ impl SpaceReclaimer {
         }
     }
 
-    /// Seals the large active segments of tiered logs, and returns the request for each log that may become smaller.
+    /// Seals the large active segments of tiered and mirrored logs, and returns the request for each log that may become smaller.
     async fn prepare_round(&self) -> Vec<ReclaimPart> {
         let yield_budget = YieldBudget::new(&self.context.io);
         let ids: Vec<PartitionId> = self.context.partitions.borrow().keys().copied().collect();
@@ -81,19 +84,23 @@ impl SpaceReclaimer {
             let partitions = self.context.partitions.borrow();
             let partition = partitions.get(&id).filter(|it| it.is_assigned())?;
             let log = partition.log.borrow();
-            let is_relevant =
-                log.is_tiered() || partition.is_internal() && log.disk_usage().sealed_bytes_below(i64::MAX) > 0;
-            Some((partition.log.clone(), partition.data_dir().reclaim_slack().filter(|_| is_relevant)?))
+            let is_copy = !log.is_tiered() && partition.allows_disk_limit_deletion() && is_mirrored(&self.context, id);
+            let is_relevant = is_copy
+                || log.is_tiered()
+                || partition.is_internal() && log.disk_usage().sealed_bytes_below(i64::MAX) > 0;
+            Some((partition.log.clone(), partition.data_dir().reclaim_slack().filter(|_| is_relevant)?, is_copy))
         };
         let logs: Vec<_> = yield_budget.map(ids, select).await.into_iter().flatten().collect();
         let count = logs.len() as u64;
-        let prepare = |(shared, slack): (SharedLog, u64)| {
+        let prepare = |(shared, slack, is_copy): (SharedLog, u64, bool)| {
             let log = &mut *shared.borrow_mut();
             // The logs that are left alone stay within the slack together. Sealing them would only make tiny objects.
             let is_large =
                 log.disk_usage().disk_bytes() - log.disk_usage().sealed_bytes_below(i64::MAX) > slack / count;
-            let end = if log.is_tiered() && is_large { self.seal(&shared, log) } else { log.disk_usage().sealed_end() };
-            (end > log.pending_start_offset()).then(|| ReclaimPart { id: log.id, end, log_end: log.log_end_offset() })
+            let seals = (log.is_tiered() || is_copy) && is_large;
+            let end = if seals { self.seal(&shared, log) } else { log.disk_usage().sealed_end() };
+            let is_asked = !is_copy && end > log.pending_start_offset();
+            is_asked.then(|| ReclaimPart { id: log.id, end, log_end: log.log_end_offset() })
         };
         yield_budget.map(logs, prepare).await.into_iter().flatten().collect()
     }

@@ -150,7 +150,8 @@ fn a_copy_pauses_at_max_disk_unless_the_cluster_has_only_copies() {
             pair.mirror.create_topic(BULK, &[1], &SMALL_SEGMENTS);
             pair.mirror.produce_to(BULK, 4, 400_000);
         }
-        pair.source.create_topic(TOPIC, &[1], &SMALL_SEGMENTS);
+        // With the default size, the whole copy is in its active segment.
+        pair.source.create_topic(TOPIC, &[1], if has_own_topic { &[] } else { &SMALL_SEGMENTS });
         pair.source.produce_to(TOPIC, 30, 400_000);
         pair.mirror.create_mirror(settings(".*"));
         if has_own_topic {
@@ -224,6 +225,43 @@ fn a_partition_that_only_the_source_has_counts_as_stranded() {
     let outcome = pair.mirror.replace(TOPIC, true);
     assert_eq!(outcome.stranded_offsets, Some(1));
     assert!(outcome.refusal.is_some_and(|refusal| refusal.contains("Partition 1 has stranded records")));
+}
+
+#[test]
+fn the_records_of_a_restored_primary_are_not_counted_as_none() {
+    let pair = Pair::in_sync(&[]);
+    pair.source.back_up();
+    pair.source.produce(10);
+    pair.assert_equal(TOPIC);
+    pair.mirror.fail_over();
+    pair.mirror.act(Action::Delete { deletes_topics: false });
+    pair.source.lose_history(true);
+    pair.source.produce(5);
+    pair.source.set_config("read.only", "true");
+    let pair = pair.reversed();
+    pair.mirror.create_mirror(settings(".*"));
+    assert_eq!(pair.mirror.replace(TOPIC, false).stranded_offsets, None);
+}
+
+#[test]
+#[ignore = "long"]
+fn deleted_records_do_not_survive_a_promotion() {
+    for max_level in ["1", "2"] {
+        let pair = Pair::stopped(1, 1, 3);
+        pair.mirror.set_setting(MAX_VERSION, max_level);
+        pair.source.start();
+        pair.mirror.start();
+        pair.source.create_topic(TOPIC, &[1], &[]);
+        pair.source.produce(10);
+        pair.mirror.create_mirror(settings(".*"));
+        // Node 1 runs the rounds.
+        pair.mirror.move_to(&[2]);
+        pair.mirror.sync();
+        pair.source.delete_records(6);
+        pair.mirror.act(Action::Promote { topics: None, needs_fence: false });
+        pair.mirror.wait_until_writable();
+        assert_eq!(pair.mirror.offsets(TOPIC).start, 6);
+    }
 }
 
 #[test]

@@ -426,6 +426,7 @@ impl Node<'_> {
             () if faults.full_dirs.is_empty() && !rejecting.is_empty() => Some(
                 Finding::new(cause, format!("{effect}, because it has reached --max-disk."))
                     .detail("It has no old segments left that it may delete. Other files in its directories count too.")
+                    .detail("So do compacted copies of a mirror, in whose favour it deletes no local record.")
                     .step("raise --max-disk, or remove other files, topics or records", Command::ListTopics),
             ),
             () if faults.rejects_writes || !rejecting.is_empty() => Some(

@@ -65,6 +65,12 @@ impl Replacement {
         let mut failure = None;
         if !plan.accepted.is_empty() {
             client.say(&self.render_plan(&status, &plan));
+            if self == Replacement::Resync && admin.is_at_level_1()? {
+                client.say(
+                    "Warning: below corelog.version 2, the new copies can lose the configs that a mirror does not copy, \
+                     such as min.insync.replicas and those of tiered storage. Note them now, and set them again.\n",
+                );
+            }
             if confirm.confirm(&self.question(&plan.accepted))? {
                 let names = Vec::from_iter(plan.accepted.iter().map(|it| it.topic.clone()));
                 failure = self.send(&admin, name, &names, false, &mut result).err();
@@ -147,7 +153,7 @@ impl Replacement {
             Replacement::Resync => {
                 let stranded = match topics.iter().map(|it| it.stranded_offsets).sum::<Option<u64>>() {
                     Some(0) => String::new(),
-                    Some(offsets) => format!(" The source has never had {}.", count(offsets, "offset")),
+                    Some(offsets) => format!(" The source has never had at least {}.", count(offsets, "offset")),
                     None => " The records that the source does not have could not be counted.".to_owned(),
                 };
                 format!("Delete {amount} with {records}, and copy from the source again?{stranded}")

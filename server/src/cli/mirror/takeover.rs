@@ -307,7 +307,7 @@ fn render_failover_plan(report: &Report) -> String {
     parts.extend(obstacles(status));
     let silence = status::age(status.source_silent_ms);
     let mut facts = vec![format!(
-        "The source has been silent for at least {silence}. Its later records, partitions and topics are not counted."
+        "The source last responded at least {silence} ago. Its later records, partitions and topics are not counted."
     )];
     if status.lag_offsets.is_some() && !status.is_source_damaged {
         facts.push(format!("While the source is available, `corelog mirror promote {}` loses nothing.", status.name));

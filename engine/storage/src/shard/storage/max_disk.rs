@@ -175,7 +175,7 @@ pub(super) fn is_temporary(context: &ShardContext, id: PartitionId) -> bool {
 }
 
 /// Returns true if the source of a mirror has the partition's records too (mirroring M25).
-pub(super) fn is_mirrored(context: &ShardContext, id: PartitionId) -> bool {
+pub(in crate::shard) fn is_mirrored(context: &ShardContext, id: PartitionId) -> bool {
     context.image.borrow().mirrors.is_following(id) && !planted!(MirrorDisplacesOwnRecords)
 }
 
@@ -493,7 +493,8 @@ impl MaxDiskEnforcer {
                 mirrored_bytes = usage.mirrored,
                 "--max-disk is reached and no segment can be deleted; rejecting produce requests until space is \
                  available. Raise --max-disk, or delete topics or records. Active segments are not deleted to free \
-                 space, so a smaller segment.bytes may also help. For tiered topics, see `corelog remote status`"
+                 space, so a smaller segment.bytes may also help. For tiered topics, see `corelog remote status`. No local \
+                 record is deleted in favour of the copies of a mirror, so delete a compacted copy or its mirror"
             ),
             (true, false) => tracing::error!(
                 data_dirs,

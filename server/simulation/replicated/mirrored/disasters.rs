@@ -1,9 +1,10 @@
 //! A seeded test of a standby on its worst day. The checks are the four rules M25 to M28.
 //!
-//! 1. An application copies [`TOPIC`] into [`OUTPUT`] on the source, while ACLs and configs change. The standby may
-//! have    a topic of its own under `--max-disk`, a narrow link, crashes, and an ACL that it cannot copy. 2. The source
-//! is restored from a backup, returns on empty disks, or is cut off while it gets further records. 3. The standby fails
-//! over, possibly on full disks. 4. If the source has kept its history, it follows the standby, and is promoted again.
+//! 1. An application copies [`TOPIC`] into [`OUTPUT`] on the source, while ACLs and configs change. The standby
+//!    crashes. It may have a topic of its own under `--max-disk`, a narrow link, and an ACL that it cannot copy.
+//! 2. The source is restored from a backup, returns on empty disks, or is cut off while it gets further records.
+//! 3. The standby fails over, possibly on full disks.
+//! 4. If the source has kept its history, it follows the standby, and is promoted again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,11 +55,12 @@ pub(crate) fn run_seed(seed: u64) -> Outcome {
     let mut run = Run { pair, rng, has_own_topic, records: 0, crashes: 0, tally: BTreeMap::new() };
     run.set_up();
     let disaster = run.rng.below(4);
+    let crash_step = run.rng.below(6);
     for step in 0..6 {
         if step == 3 && disaster == 0 {
             run.pair.source.back_up();
         }
-        run.disturb();
+        run.disturb(step == crash_step);
     }
     if run.has_own_topic && run.rng.one_in(2) {
         run.exceed_max_disk();
@@ -121,12 +123,12 @@ impl Run {
         self.records += 2 * count as u64;
     }
 
-    fn disturb(&mut self) {
+    fn disturb(&mut self, must_crash: bool) {
         let count = self.rng.between(1, 4) as usize;
         self.process(count);
         let Pair { source, mirror, world } = &self.pair;
         let user = format!("User:{}", self.rng.below(3));
-        match self.rng.below(8) {
+        match if must_crash { 7 } else { self.rng.below(8) } {
             0 | 1 => source.add_acl(allow(&user)),
             2 => source.add_acl(deny(&user, "10.0.0.0/8")),
             3 => source.delete_acl(allow(&user)),

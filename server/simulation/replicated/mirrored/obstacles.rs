@@ -158,9 +158,9 @@ fn a_copy_pauses_at_max_disk_unless_the_cluster_has_only_copies() {
             pair.mirror.wait_for_problem("--max-disk has no space");
             assert_eq!([BULK, TOPIC].map(|topic| pair.mirror.offsets(topic).start), [0, 0]);
             // The cluster's own producers take the space of the copy.
-            pair.mirror.produce_to(BULK, 6, 400_000);
+            pair.mirror.produce_to(BULK, 11, 400_000);
             pair.mirror.wait_for_problem("has deleted records");
-            assert_eq!(pair.mirror.offsets(BULK), 0..10);
+            assert_eq!(pair.mirror.offsets(BULK), 0..15);
         } else {
             pair.mirror.sync();
             pair.mirror.wait_for_problem("has deleted records");

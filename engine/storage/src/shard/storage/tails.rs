@@ -326,7 +326,9 @@ impl Tails {
     /// Returns the undrained bytes above which [`Tails::is_short_of_memory`] is true.
     pub(super) fn drain_threshold(&self) -> usize {
         let limit = self.current_undrained_limit();
-        (limit.saturating_sub(self.bypass_bytes()) / 4 * 3).max(limit / 8)
+        let threshold = (limit.saturating_sub(self.bypass_bytes()) / 4 * 3).max(limit / 8);
+        // The batches of unwritable segments do not leave by themselves, so the others must make way for appends.
+        threshold.min(limit.saturating_sub(self.broken_beyond_cache()) / 4 * 3)
     }
 
     /// Returns the bytes of undrained records: those held in memory because they are not yet in a segment file.
@@ -335,7 +337,11 @@ impl Tails {
     /// Records whose segment is unwritable are charged to the read cache first. Only the amount that exceeds the
     /// cache's budget is included here.
     pub(super) fn undrained(&self) -> usize {
-        let beyond_cache = self.undrained.broken().saturating_sub(self.context.memory_budget.limit(Memory::TailCache));
-        self.undrained.waiting() + self.bypass_bytes() + beyond_cache
+        self.undrained.waiting() + self.bypass_bytes() + self.broken_beyond_cache()
+    }
+
+    /// Returns the bytes of unwritable segments that exceed the cache's budget.
+    fn broken_beyond_cache(&self) -> usize {
+        self.undrained.broken().saturating_sub(self.context.memory_budget.limit(Memory::TailCache))
     }
 }

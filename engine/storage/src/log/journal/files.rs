@@ -31,6 +31,10 @@ use super::commit_group::FILE_GROUPS_START;
 use super::device::BackgroundWrite;
 use super::{Journal, JournalState, file_name, lock};
 
+/// The first delay after a file could not be created. Producers may be waiting for that file.
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(50);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// The shortest pause between two steps that free the space of a surplus file.
 const MIN_DELETION_PAUSE: Duration = Duration::from_millis(20);
 
@@ -345,6 +349,7 @@ impl Journal {
     /// Background task that keeps one spare journal file ready, within the file limit, and creates dedicated files for
     /// oversized batches on request.
     pub(super) async fn keep_files_ready(&self) {
+        let mut delay = MIN_RETRY_DELAY;
         loop {
             let created = match self.files_notify.wait_until(|| self.missing_file()).await {
                 NeededFile::Ordinary => self.prepare_file().await,
@@ -353,16 +358,19 @@ impl Journal {
             self.state.borrow_mut().files.create_error =
                 created.as_ref().err().map(|error| (error.kind(), error.to_string()));
             self.notify_files_changed();
-            if let Err(error) = created {
-                // Not fatal: appends wait for files to be released, and creation is retried.
-                if (self.state.borrow().files.should_warn)() {
-                    tracing::warn!(
-                        "cannot create a journal (write-ahead log) file ({error}); retrying every second. Produce \
-                         requests may be delayed until this succeeds"
-                    );
-                }
-                self.io.sleep(Duration::from_secs(1)).await;
+            let Err(error) = created else {
+                delay = MIN_RETRY_DELAY;
+                continue;
+            };
+            // Not fatal: appends wait for files to be released, and creation is retried.
+            if [MIN_RETRY_DELAY, MAX_RETRY_DELAY].contains(&delay) && (self.state.borrow().files.should_warn)() {
+                tracing::warn!(
+                    "cannot create a journal (write-ahead log) file ({error}); retrying. Produce requests may be \
+                     delayed until this succeeds"
+                );
             }
+            self.io.sleep(delay).await;
+            delay = (4 * delay).min(MAX_RETRY_DELAY);
         }
     }
 

@@ -23,8 +23,8 @@ pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Time without clients after which a broker must be idle.
 pub(crate) const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// Maximum startup time on a full disk without other faults.
-const START_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum startup time on a full disk without other faults. Four shards on a hard disk need more than 2 s.
+const START_TIMEOUT: Duration = Duration::from_secs(4);
 /// Wait for a dead process's in-flight I/O, which keeps files locked and can be delayed by up to 10 s.
 const IN_FLIGHT_IO_TIMEOUT: Duration = Duration::from_secs(11);
 /// The random stream that selects the checks made during the fault phase.

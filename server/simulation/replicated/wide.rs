@@ -333,7 +333,8 @@ fn followers_with_saturated_disks_write_each_byte_once() {
         });
     }
     let written = || wide.0.brokers().iter().map(|broker| world.written_bytes(broker.broker)).collect::<Vec<_>>();
-    world.run_for(ms(3_000));
+    // The trials of the three brokers follow each other, because each one raises the rate for the others.
+    world.run_for(ms(6_000));
     let bytes_before = acknowledged.get();
     let written_before = written();
     world.run_for(ms(3_000));

@@ -76,7 +76,8 @@ impl SpaceReclaimer {
         }
     }
 
-    /// Seals the large active segments of tiered and mirrored logs, and returns the request for each log that may become smaller.
+    /// Seals the large active segments of tiered and mirrored logs, and returns the request for each log that may
+    /// become smaller.
     async fn prepare_round(&self) -> Vec<ReclaimPart> {
         let yield_budget = YieldBudget::new(&self.context.io);
         let ids: Vec<PartitionId> = self.context.partitions.borrow().keys().copied().collect();

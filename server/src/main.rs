@@ -14,7 +14,7 @@ use corelog::cli::{self, Command, with_period};
 use corelog::config::{self, Serve, Settings, check_address_space, check_descriptors, check_memory};
 use corelog::cores::{CoreList, CorePlan};
 use corelog::host::cgroup::{FALLBACK_MEMORY, available_memory};
-use corelog::host::{self, Host, checks, cpus, locks};
+use corelog::host::{self, Host, checks, cpus, journal_writes, locks};
 use corelog::http;
 use corelog::http::server::HttpPort;
 use corelog::mirror_dir::MirrorDir;
@@ -81,6 +81,7 @@ fn serve(flags: Serve) -> Result<(), String> {
     let host = Host::current();
     let (plan, placement) = place_threads(&host, &settings)?;
     let config = broker_config(&host, &settings, &plan, log_levels)?;
+    journal_writes::startup_warnings(&host, &settings).iter().for_each(|message| tracing::warn!("{message}"));
     checks::log_problems(&host, &settings, &plan);
     if flags.check_config {
         if settings.io == Some(IoBackend::Uring) {

@@ -121,6 +121,8 @@ fn partitions_on_disk_are_read_concurrently() {
     // Each measurement has its own broker, so that no read finds a cache.
     let [together, separately] = [8, 1].map(|per_fetch| {
         let (broker, _) = drained(32, 3);
+        // The writes of the startup count as producers, for whom the I/O scheduler begins with a small window.
+        broker.world.run_for(std::time::Duration::from_secs(2));
         let parts = (0..32).map(|partition| ReadFrom { max_bytes: 1_000, ..broker.read_from(partition, 0) });
         let began = broker.world.now();
         for parts in Vec::from_iter(parts).chunks(per_fetch) {

@@ -400,8 +400,8 @@ fn a_reader_of_committed_records_waits_for_the_marker() {
 fn ended_transactions_release_memory_on_idle_broker() {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
-    // Without a retry window, only the open transactions limit new producers.
-    let settings = [("producer.id.expiration.min.ms".to_owned(), "0".to_owned())];
+    // With the shortest retry window, only the open transactions limit new producers.
+    let settings = [("producer.id.expiration.min.ms".to_owned(), "1".to_owned())];
     let config =
         NodeConfig { settings: Settings::new(1, settings.into()).expect("valid settings"), ..TestNode::config(1) };
     let broker = Broker::start(world.clone(), node, config, 1, &[("segment.bytes", "1048576")]);

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use super::devices::{self, Device, Irq};
 use super::mounts::{self, Mount};
-use super::{Host, cgroup, cpus, journal_writes, kernel, tuning};
+use super::{Host, cgroup, cpus, kernel, tuning};
 use crate::config::{MAX_MEMORY_PERCENT, Settings, check_descriptors, check_memory};
 use crate::cores::{CoreList, CorePlan};
 use crate::sizing;
@@ -60,16 +60,13 @@ pub(super) fn fail(message: impl Into<String>) -> Outcome {
 }
 
 /// Logs a warning for each risk to durability or availability. Findings that only cost speed are normal on a
-/// developer's machine, so they share one line, which `--dev` omits. A missing `lazytime` has its own warning.
+/// developer's machine, so they share one line, which `--dev` omits.
 pub fn log_problems(host: &Host, settings: &Settings, cores: &CorePlan) {
     for finding in reliability(host, settings, cores).iter().filter(|finding| finding.is_problem()) {
         tracing::warn!("{}", finding.message);
     }
     if settings.is_dev {
         return;
-    }
-    for message in journal_writes::startup_warnings(host, settings) {
-        tracing::warn!("{message}");
     }
     let findings = performance(host, settings, cores, &devices::active_nics(host));
     let mut names: Vec<_> = findings.iter().filter(|it| it.is_problem()).map(|it| it.check).collect();

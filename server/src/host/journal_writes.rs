@@ -33,8 +33,8 @@ fn needs_lazytime(mount: &Mount) -> bool {
 }
 
 /// Returns a warning for each journal directory where `lazytime` is missing and would help. Writes no file.
-pub(super) fn startup_warnings(host: &Host, settings: &Settings) -> Vec<String> {
-    if !may_submit_directly(settings) || !kernel::has_nonblocking_lazytime(host) {
+pub fn startup_warnings(host: &Host, settings: &Settings) -> Vec<String> {
+    if settings.is_dev || !may_submit_directly(settings) || !kernel::has_nonblocking_lazytime(host) {
         return Vec::new();
     }
     let dirs = mounts::journal_dirs(settings).iter();

@@ -10,7 +10,7 @@ pub(crate) mod changes;
 pub mod checks;
 pub mod cpus;
 mod devices;
-mod journal_writes;
+pub mod journal_writes;
 mod kernel;
 pub mod locks;
 mod mounts;

@@ -204,6 +204,16 @@ fn stalled_log_keeps_only_its_oldest_parked_batches() {
 }
 
 #[test]
+fn a_stall_of_the_whole_disk_rejects_no_parked_batch() {
+    let broker = start();
+    let end = stall(&broker, Duration::from_secs(4), FULL_QUEUE);
+    broker.world.hang_disks(broker.node, Duration::from_secs(4));
+    for (offset, pending) in (end..).zip(send_large(&broker, 0..12)) {
+        assert_eq!(result(&broker, pending).base_offset, offset);
+    }
+}
+
+#[test]
 fn stalled_log_parks_batches_before_its_queue_is_full() {
     let broker = start();
     let end = stall(&broker, Duration::from_secs(4), 1);

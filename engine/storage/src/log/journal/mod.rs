@@ -187,6 +187,8 @@ struct JournalState {
     growth: Growth,
     /// A moving average of the duration of one write.
     write_time: Duration,
+    /// The start and the end of the write that has completed last.
+    last_write: Option<(Instant, Instant)>,
     /// Set if `open`, the journal write being assembled, is so large that it needs a journal file of its own. This is
     /// decided when its entry is appended, because the journal may grow before the write.
     open_large: Option<LargeUse>,
@@ -261,6 +263,7 @@ impl Journal {
             files: FilePool::new(reusable, config.file_bytes, next_name),
             growth: Growth::new(config.file_bytes, config.max_file_bytes, io.now()),
             write_time: Duration::ZERO,
+            last_write: None,
             open_large: None,
             open: CommitGroupBuilder::new(arena.clone()),
             opened: Instant::default(),
@@ -455,11 +458,18 @@ impl Journal {
         &self.arena
     }
 
-    /// Returns true if the recent writes were faster than `limit`, and no append has waited longer for its flush.
-    pub(crate) fn is_faster_than(&self, limit: Duration) -> bool {
-        let state = self.state.borrow();
-        let oldest = state.in_flight.iter().find(|write| write.group.as_ref().is_some_and(|it| !it.entries.is_empty()));
-        state.write_time < limit && oldest.is_none_or(|write| self.io.coarse_now().since(write.opened) < limit)
+    /// Returns true if the latest write began less than `max_age` ago, and has completed within `limit`. Otherwise an
+    /// idle journal soon makes an empty write, so that a later call has such evidence if the disk works.
+    pub(crate) fn has_proven_fast(&self, limit: Duration, max_age: Duration) -> bool {
+        let mut state = self.state.borrow_mut();
+        let is_fast =
+            |(began, ended): (Instant, Instant)| ended.since(began) < limit && self.io.now() < began + max_age;
+        if state.last_write.is_some_and(is_fast) {
+            return true;
+        }
+        state.sealed = false;
+        self.work_notify.notify();
+        false
     }
 
     /// Returns the device that holds the journal.
@@ -766,8 +776,9 @@ impl Journal {
         }
         result?;
         let (stats, now) = (&self.io.stats().journal, self.io.now());
-        let write_time = &mut self.state.borrow_mut().write_time;
-        *write_time = (7 * *write_time + now.since(began)) / 8;
+        let state = &mut *self.state.borrow_mut();
+        state.write_time = (7 * state.write_time + now.since(began)) / 8;
+        state.last_write = Some((began, now));
         self.config.device.on_durable_write(DurableWrite::Journal, began, now, written);
         stats.flush.record(now.since(began));
         stats.written_bytes.add(written as u64);

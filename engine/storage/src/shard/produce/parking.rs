@@ -7,7 +7,8 @@
 //!
 //! A parked batch keeps the memory of its request, which the producers of other partitions need too. A stalled log
 //! therefore keeps only its oldest parked batches. A log that is merely busy keeps all of them, because the limit on
-//! request memory slows its producers down without an error. So does every log while the journal is slow too.
+//! request memory slows its producers down without an error. So does every log, unless the journal proves that the
+//! disk works. A batch with `acks=0` is always kept, because its producer would not send it again.
 //!
 //! Invariants:
 //! - While a partition has parked batches, its later batches are parked behind them.
@@ -20,6 +21,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine_runtime::io::Instant;
+use engine_runtime::limits::DIRECT_QUEUE_STALL_TIME;
 use engine_runtime::memory::{Class, Permit, Reservation};
 use futures_lite::future::or;
 use wire::protocol::ErrorCode;
@@ -169,8 +171,7 @@ impl ParkedBatches {
         let partitions = self.context.partitions.borrow();
         let level = partitions.get(&id).map(|partition| self.store.tails.queue_level(&partition.log.borrow()));
         let mut queues = self.queues.borrow_mut();
-        let is_alone = || level == Some(QueueLevel::Stalled) && self.context.journal.is_faster_than(SLOW_JOURNAL_TIME);
-        let Some(queue) = queues.get_mut(&id).filter(|_| is_alone()) else {
+        let Some(queue) = queues.get_mut(&id).filter(|_| level == Some(QueueLevel::Stalled)) else {
             return VecDeque::new();
         };
         let max_bytes = self.context.memory_budget.share_bytes() / 2;
@@ -179,7 +180,12 @@ impl ParkedBatches {
             bytes += parked.bytes();
             bytes > max_bytes
         });
-        first_excess.map(|at| queue.split_off(at)).unwrap_or_default()
+        // A write that is this recent began during the stall.
+        let is_alone = || self.context.journal.has_proven_fast(SLOW_JOURNAL_TIME, DIRECT_QUEUE_STALL_TIME / 4);
+        let Some(at) = first_excess.filter(|_| is_alone()) else { return VecDeque::new() };
+        let (mut kept, excess) = queue.split_off(at).into_iter().partition(|parked| parked.batch.acks == 0);
+        queue.append(&mut kept);
+        excess
     }
 
     /// Returns the number of parked batches.

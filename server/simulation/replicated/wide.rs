@@ -244,6 +244,23 @@ fn stalled_log_of_a_follower_does_not_block_its_link() {
 
 #[test]
 #[ignore = "long"]
+fn slow_follower_receives_each_batch_once() {
+    let wide = Wide::start(1, 1, 1, |cluster| {
+        with_small_bypass_queue(cluster, 3);
+        let profile = DiskProfile { bytes_per_second: 10 << 20, ..DiskProfile::NVME };
+        cluster.world.set_disk_profile(cluster.brokers()[2].broker, profile);
+    });
+    wide.create(&[&[2, 3][..]]);
+    wide.flood(0, 120);
+    wide.0.world.run_for(ms(3_000));
+    let follower = &wide.0.brokers()[2].stats()[0];
+    let stored = follower.journal.appended_bytes.get() + follower.journal.bypassed_bytes.get();
+    let received = follower.replication.peer(2).received_bytes.get();
+    assert!(stored > 5_000_000 && received <= stored / 10 * 11, "{received} bytes received, {stored} stored");
+}
+
+#[test]
+#[ignore = "long"]
 fn parked_batch_is_rejected_when_its_leader_changes() {
     let wide = Wide::start(1, 1, 1, |cluster| with_small_bypass_queue(cluster, 2));
     wide.create(&[&[2, 1, 3][..]]);

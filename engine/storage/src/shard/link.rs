@@ -73,6 +73,9 @@ pub(super) struct Link {
     /// follower is so far behind that the batches must be read from disk, the partition is in `catching_up` instead.
     pub due: PartitionQueue,
     pub catching_up: PartitionQueue,
+    /// Like `catching_up`, for the partitions in which a commit waits for the follower. Their reads never wait for the
+    /// I/O scheduler, so they must not queue behind others.
+    pub urgent: PartitionQueue,
     /// The partitions that a replication throttle applies to. They wait separately, so that they delay no others.
     pub throttled: PartitionQueue,
     /// When a new high watermark last caused a send.
@@ -113,6 +116,7 @@ impl Link {
             stats,
             due: PartitionQueue::default(),
             catching_up: PartitionQueue::default(),
+            urgent: PartitionQueue::default(),
             throttled: PartitionQueue::default(),
             announced_at: Cell::default(),
             in_flight: RefCell::default(),

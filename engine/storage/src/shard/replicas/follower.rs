@@ -40,6 +40,9 @@ use crate::shard::storage::journal_bypass::JournalBypass;
 use crate::shard::storage::max_disk::is_incoming;
 use crate::shard::upcalls::{AppendCapacity, RequestRouter, Upcall};
 
+/// How long a log with a full queue may block its link. A rejection discards all batches that are on their way, so a
+/// log that is merely slow should slow the link down instead.
+const MAX_QUEUE_WAIT: Duration = Duration::from_millis(250);
 /// The longest wait of a new replica for the next measurement of the disks. It delays the leader's other partitions.
 const COPY_GRANT_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -52,6 +55,8 @@ enum NextStep {
     Wait(usize),
     /// Wait until a new replica is granted more disk space, then retry the leader's append request.
     AwaitGrant,
+    /// Wait until the log's queue for direct writes has space, then retry the leader's append request.
+    AwaitQueue,
     Respond(AppendResponse),
 }
 
@@ -106,13 +111,23 @@ impl LogReceiver {
         leader_link.stats.received_bytes.add(bytes as u64);
         yield_budget.spend(1 + bytes / BYTES_PER_COST).await;
         let timeout = self.timeouts.retry;
-        let deadline = self.context.io.coarse_now() + timeout;
+        let began = self.context.io.coarse_now();
+        let deadline = began + timeout;
         let mut refused_from = QueueLevel::Full;
         loop {
             let next = self.try_append(leader_link, id, append, chunks, refused_from);
             // A follower acknowledges only whole appends, so the queue's limit does not interrupt one.
-            refused_from = QueueLevel::Stalled;
+            if !matches!(next, NextStep::AwaitQueue) {
+                refused_from = QueueLevel::Stalled;
+            }
             match next {
+                NextStep::AwaitQueue if self.context.io.now() >= began + MAX_QUEUE_WAIT => {
+                    return leader_link.response(id, append.rejected(AppendError::NotReady));
+                }
+                NextStep::AwaitQueue => {
+                    let drained = self.store.drained.notified_since(self.store.drained.generation());
+                    or(drained, self.context.io.sleep_until(began + MAX_QUEUE_WAIT)).await;
+                }
                 NextStep::Done => return,
                 NextStep::Again => {}
                 NextStep::Respond(response) => return leader_link.response(id, response),
@@ -186,7 +201,8 @@ impl LogReceiver {
         };
         let (next, from) = match step {
             Step::Done => (NextStep::Done, None),
-            Step::Append(_) if level >= refused_from => (not_ready, None),
+            Step::Append(_) if level == QueueLevel::Stalled => (not_ready, None),
+            Step::Append(_) if level >= refused_from => (NextStep::AwaitQueue, None),
             Step::Respond(AppendResponse::Mismatch(..)) if level >= QueueLevel::High => (not_ready, None),
             Step::Respond(response) => (NextStep::Respond(response), None),
             Step::Truncate(at) => (start_reset(LogReset::Truncate(at)), None),

@@ -33,7 +33,7 @@ use crate::replication::BrokerIncarnation;
 use crate::replication::message::{Append, AppendResponse, Message};
 use crate::shard::context::ShardContext;
 use crate::shard::fetch::Fetcher;
-use crate::shard::link::Link;
+use crate::shard::link::{Link, PartitionQueue};
 use crate::shard::message::{Reply, Request};
 use crate::shard::replica_state::follower_link::Throttles;
 use crate::shard::replica_state::view;
@@ -101,7 +101,9 @@ impl LogSender {
     /// Serves the followers behind `link`, which has just connected. Runs for as long as the connection lasts.
     pub(super) async fn send_to_followers(&self, link: &Link) -> io::Result<()> {
         self.probe_all(link).await;
-        or(self.send_from_memory(link), or(self.send_from_segments(link), self.send_throttled(link))).await
+        let catch_up =
+            or(self.send_from_segments(link, &link.urgent), self.send_from_segments(link, &link.catching_up));
+        or(self.send_from_memory(link), or(catch_up, self.send_throttled(link))).await
     }
 
     /// Asks the follower where its log ends, for each partition replicated over `link`. This is needed because batches
@@ -143,6 +145,7 @@ impl LogSender {
                         bytes += APPEND_OVERHEAD_BYTES + added;
                         link.due.push(id);
                     }
+                    SendOutcome::NotInMemory if self.is_awaited(link, id) => link.urgent.push(id),
                     SendOutcome::NotInMemory => link.catching_up.push(id),
                     SendOutcome::Throttled => link.throttled.push(id),
                 }
@@ -245,13 +248,13 @@ impl LogSender {
         }
     }
 
-    /// Reads batches from segment files and sends them over `link`, for the partitions in which the follower is
-    /// catching up. Runs for as long as the connection lasts.
-    async fn send_from_segments(&self, link: &Link) -> io::Result<()> {
+    /// Reads batches from segment files and sends them over `link`, for the partitions in `queue`, in which the
+    /// follower is catching up. Runs for as long as the connection lasts.
+    async fn send_from_segments(&self, link: &Link, queue: &PartitionQueue) -> io::Result<()> {
         loop {
-            link.catching_up.wait_non_empty().await;
+            queue.wait_non_empty().await;
             link.wait_for_capacity(self.links.send_bytes(link, CATCH_UP_READ_BYTES)).await;
-            let Some(id) = link.catching_up.pop() else { continue };
+            let Some(id) = queue.pop() else { continue };
             // A partition that has become throttled moves to the other queue at the next tick.
             if self.to_send(link, id).is_some_and(|(_, throttles)| throttles == Throttles::default()) {
                 self.send_piece(link, id, self.links.send_bytes(link, CATCH_UP_READ_BYTES)).await;

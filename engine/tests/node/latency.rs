@@ -205,6 +205,18 @@ fn a_lone_reader_gets_several_megabytes_per_trip() {
     assert!(trips <= 10.0, "40 MiB took {trips} trips");
 }
 
+#[test]
+#[ignore = "long"]
+fn rare_writes_leave_a_reader_most_of_the_disk() {
+    let setup = Setup { backlog_partitions: 1, backlog_batches: 3_000, ..Setup::new(with_latency(ms(5)), 1) };
+    let machine = Machine::start(Setup { segment_bytes: 1 << 30, ..setup });
+    let _load = machine.offer(2.0 * BATCH_BYTES as f64, MANY);
+    let world = &machine.broker.world;
+    world.run_for(ms(2_000));
+    let read_bytes = machine.read_backlog();
+    assert!(world.run_until(ms(3_000), || read_bytes.get() >= 180 << 20), "{} bytes were read", read_bytes.get());
+}
+
 /// Checks that no byte bypasses the journal from `delay` on, and that the median latency is `usual` again.
 fn assert_recovers(machine: &Machine, load: &Load, delay: Duration, usual: Duration) {
     machine.sample_for(load, delay);

@@ -7,7 +7,8 @@ use super::Counter;
 pub enum DiskWork {
     /// Writes of batches from the journal to their segments.
     Drain,
-    /// Reads for which a commit, a failover or a lookup waits. They never wait for the scheduler.
+    /// Reads for which a commit, a failover or a lookup waits, and compaction that is falling behind its producers.
+    /// They never wait for the scheduler.
     Urgent,
     /// The zero-filling of new journal files.
     Fill,

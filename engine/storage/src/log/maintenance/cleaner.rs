@@ -418,6 +418,7 @@ impl<'a> CompactionPass<'a> {
     /// Returns the next batches of `scan`. Corruption below the log start offset is skipped, because no consumer or
     /// follower can read those records.
     async fn read_next(&mut self, scan: &mut Scan) -> io::Result<Option<Bytes>> {
+        scan.work = self.throttle.work();
         loop {
             match scan.next(self.context.io).await {
                 Err(error)
@@ -531,7 +532,6 @@ impl<'a> CompactionPass<'a> {
         let reserved = space.bytes_available.min(disk_full_threshold(space.bytes)) / 2;
         let mut active = ActiveSegment::create(self.context.io, dir, into).await?;
         let device = self.context.opened.device_of(dir);
-        let writes = BackgroundWrite::new(self.context.io, &device, DiskWork::Compaction);
         let mut waiting = Vec::with_capacity(SEGMENT_WRITE_BYTES);
         for segment in group {
             let mut scan = self.scan(segment).await?;
@@ -562,6 +562,7 @@ impl<'a> CompactionPass<'a> {
                     for part in is_due.then(|| Bytes::from(std::mem::take(&mut waiting))).into_iter().chain(large) {
                         self.throttle.admit_or_defer(part.len(), self.unpacked.holds_permit(&bytes)).await?;
                         check_free_space(self.context.io, dir, reserved + part.len() as u64).await?;
+                        let writes = BackgroundWrite::new(self.context.io, &device, self.throttle.work());
                         append(&mut active, &writes, part, segment.received_s).await?;
                         self.throttle.resume();
                     }
@@ -572,6 +573,7 @@ impl<'a> CompactionPass<'a> {
             }
             if !waiting.is_empty() {
                 check_free_space(self.context.io, dir, reserved + waiting.len() as u64).await?;
+                let writes = BackgroundWrite::new(self.context.io, &device, self.throttle.work());
                 append(&mut active, &writes, std::mem::take(&mut waiting).into(), segment.received_s).await?;
             }
         }

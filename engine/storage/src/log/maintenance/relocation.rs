@@ -100,6 +100,8 @@ pub(crate) struct Relocation<'a> {
     /// ([`crate::log::Log::rewrites`]). Both operations can change data that was already copied, so copying starts over
     /// if either count changes.
     rewrites: (u32, u32),
+    /// [`DiskWork::Urgent`] once the log is locked, because its drains then wait for the copy.
+    work: DiskWork,
 }
 
 impl<'a> Relocation<'a> {
@@ -119,7 +121,15 @@ impl<'a> Relocation<'a> {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => remove_files(context.io, context.trash, &copy, |_| true).await?,
         }
-        Ok(Relocation { context, log, data_dir: data_dir.to_owned(), copy, copied: BTreeMap::new(), rewrites })
+        Ok(Relocation {
+            context,
+            log,
+            data_dir: data_dir.to_owned(),
+            copy,
+            copied: BTreeMap::new(),
+            rewrites,
+            work: DiskWork::Move,
+        })
     }
 
     /// Returns the bytes of batches copied so far, and the offset up to which segments are completely copied.
@@ -211,9 +221,9 @@ impl<'a> Relocation<'a> {
             let target = io.open(&path, OpenMode::Create).await?;
             let [reading, writing] = [&*dir, &self.copy].map(|dir| self.context.opened.device_of(dir));
             // Unreadable blocks become zeros, so they are corrupt in the copy too.
-            let mut bytes = reading.read(io, &source, DiskWork::Move, from, round_up((to - from) as usize)).await?;
+            let mut bytes = reading.read(io, &source, self.work, from, round_up((to - from) as usize)).await?;
             bytes.pad_to_block();
-            BackgroundWrite::new(io, &writing, DiskWork::Move).write(&target, from, bytes.freeze()).await?;
+            BackgroundWrite::new(io, &writing, self.work).write(&target, from, bytes.freeze()).await?;
             copied.bytes = to;
             return Ok(to - from);
         }
@@ -260,6 +270,7 @@ impl<'a> Relocation<'a> {
             drain::unlock(guard, slots);
             return Ok(MoveOutcome::NotYet);
         }
+        self.work = DiskWork::Urgent;
         let moved = self.finish_locked().await;
         // After a fatal error the log stays locked, because the next startup could choose either directory.
         if self.context.failure.is_set() {

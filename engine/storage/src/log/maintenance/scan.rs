@@ -29,7 +29,8 @@ pub(crate) struct Scan {
     size: u64,
     opened: OpenSegments,
     device: Device,
-    work: DiskWork,
+    /// The class of the next read.
+    pub(crate) work: DiskWork,
 }
 
 impl Scan {

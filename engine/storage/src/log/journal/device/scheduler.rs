@@ -5,7 +5,8 @@
 //!
 //! Invariants:
 //! - A class with nothing in flight starts one operation even if the window is full. That is its minimum share, so no
-//!   class starves, and no class waits for a hung operation of another.
+//!   class starves. Maintenance first lets [`READS_PER_MAINTENANCE`] waiting reads end, so that consumers gain on their
+//!   logs.
 //! - An operation that has been in flight for [`MAX_COUNTED_TIME`] no longer counts, so one hung file stops no other.
 
 use std::collections::BTreeMap;
@@ -20,6 +21,7 @@ use super::window::Window;
 /// The least bytes that an operation counts as, for the device's limit on operations per second.
 const MIN_COST_BYTES: usize = 64 << 10;
 const MAX_COUNTED_TIME: Duration = Duration::from_secs(1);
+const READS_PER_MAINTENANCE: u8 = 3;
 
 /// Identifies an operation. The tickets of one class are ordered by arrival.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -37,6 +39,8 @@ pub(super) struct Scheduler {
     running: BTreeMap<Ticket, (usize, Instant)>,
     /// The sum of those costs for each class.
     in_flight: [usize; DiskWork::ALL.len()],
+    /// For each class, the reads that must end before its next operation, as long as reads are waiting.
+    owed_reads: [u8; DiskWork::ALL.len()],
     next_number: u64,
     last_end: Instant,
     next_expiry: Instant,
@@ -71,6 +75,9 @@ impl Scheduler {
     fn start(&mut self, now: Instant, ticket: Ticket) -> Option<Waker> {
         let (cost, waker) = self.waiting.remove(&ticket)?;
         self.in_flight[ticket.work as usize] += cost;
+        if matches!(ticket.work, DiskWork::Compaction | DiskWork::Move | DiskWork::Scrub) {
+            self.owed_reads[ticket.work as usize] = READS_PER_MAINTENANCE;
+        }
         self.running.insert(ticket, (cost, now));
         waker
     }
@@ -80,6 +87,9 @@ impl Scheduler {
         self.waiting.remove(&ticket);
         if let Some((cost, began)) = self.running.remove(&ticket) {
             self.in_flight[ticket.work as usize] -= cost;
+            if ticket.work == DiskWork::Read {
+                self.owed_reads = self.owed_reads.map(|reads| reads.saturating_sub(1));
+            }
             self.last_end = now;
             self.window.on_operation(now, now.since(began));
         }
@@ -107,8 +117,9 @@ impl Scheduler {
         let first_of = |work| self.waiting.range(Ticket { work, number: 0 }..=Ticket { work, number: u64::MAX }).next();
         let in_flight = |ticket: &Ticket| self.in_flight[ticket.work as usize];
         let rank = |ticket: &Ticket| (in_flight(ticket) > 0, ticket.work != DiskWork::Drain, in_flight(ticket));
+        let is_due = |work: &DiskWork| self.owed_reads[*work as usize] == 0 || !self.has_waiting(DiskWork::Read);
         let (ticket, (cost, _)) =
-            DiskWork::ALL.into_iter().filter_map(first_of).min_by_key(|(ticket, _)| rank(ticket))?;
+            DiskWork::ALL.into_iter().filter(is_due).filter_map(first_of).min_by_key(|(ticket, _)| rank(ticket))?;
         if in_flight(ticket) == 0 || self.in_flight.iter().sum::<usize>() + cost <= self.window.bytes(now) {
             return Some(*ticket);
         }
@@ -160,11 +171,15 @@ mod tests {
         let drains = submit(&mut scheduler, DiskWork::Drain, MIB, 4);
         assert_eq!([&reads, &scrub, &drains].map(|tickets| started(&mut scheduler, tickets)), [8, 1, 1]);
         reads[..5].iter().for_each(|ticket| scheduler.finish(NOW, *ticket));
-        assert_eq!(scheduler.dispatch(NOW).len(), 3);
+        scheduler.dispatch(NOW);
         assert_eq!([&reads, &scrub, &drains].map(|tickets| started(&mut scheduler, tickets)), [8, 1, 4]);
         drains.iter().for_each(|ticket| scheduler.finish(NOW, *ticket));
         scheduler.dispatch(NOW);
-        assert_eq!([&reads, &scrub].map(|tickets| started(&mut scheduler, tickets)), [9, 4]);
+        assert_eq!(
+            [&reads, &scrub].map(|tickets| started(&mut scheduler, tickets)),
+            [11, 2],
+            "the scrub gives way to the reads"
+        );
     }
 
     #[test]

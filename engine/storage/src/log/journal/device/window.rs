@@ -10,7 +10,8 @@
 //! all work back until one write is undisturbed, as BBR does to measure the round-trip time of an empty network.
 //!
 //! A second, larger window applies while there are no producers. It keeps the time of an operation moderate, for the
-//! first produce request after a pause and for the metadata log.
+//! first produce request after a pause and for the metadata log. Between rare durable writes, the first window follows
+//! that rule too. Otherwise a heartbeat topic or an offset commit would keep it small.
 
 use std::time::Duration;
 
@@ -30,6 +31,8 @@ const TOLERANCE: f64 = 2.5;
 const WRITES_PER_SLOW_WRITE: u32 = 32;
 /// How long producers count as active after a durable write.
 const ACTIVE_TIME: Duration = Duration::from_secs(1);
+/// The pause between durable writes from which the window changes as it does without producers.
+const PAUSE_TIME: Duration = Duration::from_millis(200);
 /// Without producers, an operation is slow if it takes more than this time, and more than this many trips.
 const IDLE_OPERATION_TIME: Duration = Duration::from_millis(10);
 const IDLE_OPERATION_TRIPS: u32 = 4;
@@ -129,11 +132,15 @@ impl Window {
 
     /// Records a background operation that has taken `duration`.
     pub(super) fn on_operation(&mut self, now: Instant, duration: Duration) {
-        if now >= self.producers_until {
-            self.has_slow_operation |= duration > IDLE_OPERATION_TIME.max(IDLE_OPERATION_TRIPS * self.trip);
-            if now.since(self.period_start) >= PERIOD.max(duration) {
-                self.idle_bytes =
-                    self.end_period(now, self.idle_bytes, self.has_slow_operation).max(SEGMENT_WRITE_BYTES);
+        if now + ACTIVE_TIME < self.producers_until + PAUSE_TIME {
+            return;
+        }
+        self.has_slow_operation |= duration > IDLE_OPERATION_TIME.max(IDLE_OPERATION_TRIPS * self.trip);
+        if now.since(self.period_start) >= PERIOD.max(duration) {
+            let bytes = self.end_period(now, self.bytes(now), self.has_slow_operation);
+            match now < self.producers_until {
+                true => self.busy_bytes = bytes,
+                false => self.idle_bytes = bytes.max(SEGMENT_WRITE_BYTES),
             }
         }
     }

@@ -4,12 +4,14 @@
 //! are writing to the journal, compaction also pauses after each small amount of processing. This frees the CPU for the
 //! kernel threads that complete journal writes.
 //!
-//! Compaction does not pause while compacted logs grow faster than it cleans them, because they would fill the disk.
+//! Compaction neither pauses nor waits for the I/O scheduler while compacted logs grow faster than it cleans them,
+//! because they would fill the disk.
 
 use std::io;
 use std::time::Duration;
 
 use engine_runtime::io::{Instant, Io, SharedRateLimiter};
+use engine_runtime::stats::DiskWork;
 
 /// How many times longer log compaction pauses than it works while producers are writing. For example, 1 ms of work is
 /// followed by a 7 ms pause.
@@ -102,6 +104,11 @@ impl<'a> Throttle<'a> {
         self.enforce_rate(bytes as u64).await?;
         self.resume();
         Ok(())
+    }
+
+    /// Returns the class of compaction's next read or write.
+    pub(super) fn work(&self) -> DiskWork {
+        if self.owed_bytes > 0 { DiskWork::Urgent } else { DiskWork::Compaction }
     }
 
     /// Records that compaction has waited until now, so that the wait does not count as work.

@@ -8,7 +8,6 @@
 #[allow(dead_code, unreachable_pub, reason = "the runtime exports these items")]
 mod mailbox;
 #[path = "../runtime/src/io/linux/remote_waker.rs"]
-#[allow(dead_code, reason = "only the real reactor needs the descriptor")]
 mod remote_waker;
 mod stand_ins;
 
@@ -52,14 +51,14 @@ impl Wake for ForeignWaker {
 }
 
 fn new_core() -> Arc<RemoteWaker> {
-    Arc::new(RemoteWaker::new(io::system::new_event()))
+    Arc::new(RemoteWaker::new(io::driver::WakeTarget::new()))
 }
 
 /// Makes the calls of an idle reactor, in its order, until `task` is runnable.
 fn idle_until_runnable(core: &RemoteWaker, task: &Task) {
     while !task.is_runnable.swap(false, Relaxed) {
         if core.prepare_to_sleep() {
-            io::system::wait_for_signal();
+            io::driver::wait_for_signal();
         }
         core.mark_awake();
         core.wake_queued(&mut Vec::new());

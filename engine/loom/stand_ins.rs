@@ -85,11 +85,11 @@ pub(crate) mod costs {
 }
 
 pub(crate) mod io {
-    /// The eventfd of the one core that sleeps in a test.
-    pub(crate) mod system {
+    /// The descriptors of the one core that sleeps in a test.
+    pub(crate) mod driver {
         use std::cell::RefCell;
-        use std::os::fd::{BorrowedFd, OwnedFd};
         use std::rc::Rc;
+        use std::sync::Arc;
 
         use loom::sync::{Condvar, Mutex};
 
@@ -108,19 +108,23 @@ pub(crate) mod io {
             EVENT.with_borrow(Option::clone).expect("the test has created a core")
         }
 
-        /// Replaces the eventfd of the previous execution. The descriptor is only a placeholder.
-        pub(crate) fn new_event() -> OwnedFd {
-            EVENT.set(Some(Rc::default()));
-            std::io::pipe().expect("a descriptor is available").0.into()
+        pub(crate) struct WakeTarget;
+
+        impl WakeTarget {
+            /// Replaces the target of the previous execution.
+            pub(crate) fn new() -> Arc<WakeTarget> {
+                EVENT.set(Some(Rc::default()));
+                Arc::new(WakeTarget)
+            }
+
+            pub(crate) fn signal(&self) {
+                let event = current_event();
+                *event.is_signalled.lock().expect("the lock is not poisoned") = true;
+                event.changed.notify_one();
+            }
         }
 
-        pub(crate) fn signal(_event: BorrowedFd<'_>) {
-            let event = current_event();
-            *event.is_signalled.lock().expect("the lock is not poisoned") = true;
-            event.changed.notify_one();
-        }
-
-        /// Blocks until the eventfd has been signalled, and resets it.
+        /// Blocks until the target has been signalled, and resets it.
         pub(crate) fn wait_for_signal() {
             let event = current_event();
             let mut is_signalled = event.is_signalled.lock().expect("the lock is not poisoned");

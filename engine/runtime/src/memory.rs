@@ -37,8 +37,8 @@ pub use spare::{Loan, SpareMemory};
 use wire::costs::Gauge;
 
 use crate::limits::{
-    MIN_MEMORY_PER_CORE, MIN_OVERSIZED_BYTES, PARTITION_BYTES, PROCESS_OVERHEAD_BYTES, SETTINGS_MEMORY_DIVISOR,
-    TAIL_IDLE_MEMORY_DIVISOR,
+    MIN_MEMORY_PER_CORE, MIN_OVERSIZED_BYTES, PARTITION_BYTES, POOL_SHARE, PROCESS_OVERHEAD_BYTES,
+    SETTINGS_MEMORY_DIVISOR, TAIL_IDLE_MEMORY_DIVISOR,
 };
 
 /// A category of memory use. Each class has its own limit, so that none can starve another.
@@ -146,6 +146,13 @@ impl Class {
         self as usize
     }
 
+    /// Returns true if every core that serves connections has this class. Only shards have the others.
+    fn is_of_connections(self) -> bool {
+        use Class::*;
+        matches!(self, RequestsSmall | Requests | RequestsLarge | RequestProcessing | Purgatory)
+            || matches!(self, ResponsesSmall | Responses | FetchSessions | ShareSessions)
+    }
+
     /// Returns true if this class holds long-lived state, which cannot give way to an oversized use.
     fn is_pinned(self) -> bool {
         use Class::*;
@@ -172,6 +179,9 @@ impl Class {
 /// The number of equal shares into which a core's memory is divided. The budgets for requests, responses and other uses
 /// are given in these shares.
 const TOTAL_SHARES: u64 = 64;
+
+/// The shares of the tail cache that a network core keeps. It caches no records, but several classes borrow from them.
+const NETWORK_CORE_CACHE_SHARES: u64 = 4;
 
 /// Cached disk reads may use the core's idle memory divided by this number, and at least this many shares.
 const DISK_READS_DIVISOR: usize = 4;
@@ -264,6 +274,62 @@ pub fn memory_for_partitions(partitions: usize) -> u64 {
     partitions as u64 * PARTITION_BYTES as u64 * TOTAL_SHARES / class_shares(Class::TailCache)
 }
 
+/// The division of a node's memory among its cores.
+///
+/// Each class has the same total on the node however the cores are divided. The cores that serve connections share the
+/// classes for requests and responses, and the shards share all others. Groups and producers that fit a node therefore
+/// still fit it with fewer shards.
+#[derive(Debug, Clone, Copy)]
+pub struct NodeMemory {
+    /// The memory of the whole node, in bytes.
+    pub bytes: u64,
+    /// The number of cores that own partitions; at least 1.
+    pub shards: usize,
+    /// The number of cores that only serve connections.
+    pub network_cores: usize,
+}
+
+impl NodeMemory {
+    fn per_serving_core(self) -> u64 {
+        self.bytes / (self.shards + self.network_cores) as u64
+    }
+
+    /// Returns the bytes that each shard does without, if every network core has `shares`.
+    fn given_up_by_shard(self, shares: u64) -> u64 {
+        self.per_serving_core() / TOTAL_SHARES * shares * self.network_cores as u64 / self.shards as u64
+    }
+
+    /// Returns the limit of `class` on a shard or on a network core, in bytes.
+    fn limit(self, class: Class, is_shard: bool) -> u64 {
+        let of_core = self.per_serving_core().max(MIN_MEMORY_PER_CORE);
+        let of_shard = self.bytes / self.shards as u64;
+        let part = |bytes: u64| bytes / TOTAL_SHARES * class_shares(class);
+        match class {
+            // Connections are limited across all cores together, and closing them can leave the cores unevenly loaded.
+            Class::Connections => of_core,
+            // All members of a group get their responses at once, and these fit in twice the memory for groups.
+            Class::ResponsesWaiting => of_shard.max(MIN_MEMORY_PER_CORE) / 8,
+            _ if class.is_of_connections() => part(of_core),
+            Class::TailCache if !is_shard => of_core / TOTAL_SHARES * NETWORK_CORE_CACHE_SHARES,
+            _ if !is_shard => 0,
+            Class::Partitions => bytes_for_partitions(of_shard) as u64,
+            Class::TailCache => part(of_shard) - self.given_up_by_shard(NETWORK_CORE_CACHE_SHARES),
+            Class::Undrained => part(of_shard),
+            _ => part(of_shard.max(MIN_MEMORY_PER_CORE)),
+        }
+    }
+
+    /// Returns the part of the node's memory that a shard or a network core has, in bytes.
+    fn core_bytes(self, is_shard: bool) -> u64 {
+        let of_connections: u64 = Class::ALL.into_iter().filter(|it| it.is_of_connections()).map(class_shares).sum();
+        let shares = of_connections + NETWORK_CORE_CACHE_SHARES + TOTAL_SHARES / POOL_SHARE;
+        match is_shard {
+            true => (self.bytes / self.shards as u64 - self.given_up_by_shard(shares)).max(MIN_MEMORY_PER_CORE),
+            false => self.per_serving_core().max(MIN_MEMORY_PER_CORE) / TOTAL_SHARES * shares,
+        }
+    }
+}
+
 /// One core's memory limits and usage for each category of use (`Class`). Clones share the same budget.
 #[derive(Clone)]
 pub struct MemoryBudget(Rc<CoreBudget>);
@@ -271,8 +337,10 @@ pub struct MemoryBudget(Rc<CoreBudget>);
 struct CoreBudget {
     classes: [ClassBudget; Class::ALL.len()],
     allowance: RefCell<Allowance>,
-    /// The number of cores that share `allowance`.
+    /// The number of shards that share `allowance`.
     cores: Cell<usize>,
+    /// The core's part of the node's memory, in bytes.
+    bytes: usize,
 }
 
 #[derive(Default)]
@@ -299,30 +367,25 @@ impl MemoryBudget {
     /// - cached record batches
     /// - batches waiting to be written to a segment file
     pub fn new(memory_bytes: u64) -> MemoryBudget {
-        let limits = Class::ALL.map(|class| {
-            let memory = match class {
-                Class::TailCache | Class::Undrained => memory_bytes,
-                Class::Partitions => return bytes_for_partitions(memory_bytes),
-                // Connections are limited across all cores together, and closing them can leave the cores unevenly
-                // loaded.
-                Class::Connections => return memory_bytes.max(MIN_MEMORY_PER_CORE) as usize,
-                // All members of a group get their responses at once, and these fit in twice the memory for groups.
-                Class::ResponsesWaiting => return memory_bytes.max(MIN_MEMORY_PER_CORE) as usize / 8,
-                _ => memory_bytes.max(MIN_MEMORY_PER_CORE),
-            };
-            (memory / TOTAL_SHARES * class_shares(class)) as usize
-        });
-        let budget = MemoryBudget::with_limits(limits);
-        budget.join(Allowance::new(memory_bytes), 1);
+        MemoryBudget::of_core(NodeMemory { bytes: memory_bytes, shards: 1, network_cores: 0 }, true)
+    }
+
+    /// Creates the budget of a shard of `node`, or of one of its network cores. See [`MemoryBudget::new`].
+    pub fn of_core(node: NodeMemory, is_shard: bool) -> MemoryBudget {
+        let limits = Class::ALL.map(|class| node.limit(class, is_shard) as usize);
+        let budget = MemoryBudget::with_limits(limits, node.core_bytes(is_shard) as usize);
+        budget.join(Allowance::new(node.per_serving_core()), 1);
         budget
     }
 
-    fn with_limits(limits: [usize; Class::ALL.len()]) -> MemoryBudget {
+    fn with_limits(limits: [usize; Class::ALL.len()], bytes: usize) -> MemoryBudget {
         let classes = limits.map(|limit| ClassBudget { limit, ..ClassBudget::default() });
-        MemoryBudget(Rc::new(CoreBudget { classes, allowance: RefCell::new(Allowance::new(0)), cores: Cell::new(1) }))
+        let allowance = RefCell::new(Allowance::new(0));
+        MemoryBudget(Rc::new(CoreBudget { classes, allowance, cores: Cell::new(1), bytes }))
     }
 
-    /// Makes this core one of `cores` that share `allowance`. Until then, the core has an allowance of its own.
+    /// Makes this core share `allowance` with the others of a node that has `cores` shards. Until then,
+    /// the core has an allowance of its own.
     #[inline]
     pub fn join(&self, allowance: Allowance, cores: usize) {
         let pinned = Class::ALL.into_iter().filter(|class| class.is_pinned());
@@ -341,7 +404,8 @@ impl MemoryBudget {
     /// [`MemoryBudget::allowance`]: a 32nd of the core's memory, and at least 2 MiB.
     #[inline]
     pub fn oversized_bytes(&self) -> usize {
-        (2 * self.share_bytes()).max(MIN_OVERSIZED_BYTES)
+        let share_bytes = self.of(Class::Responses).limit / class_shares(Class::Responses) as usize;
+        (2 * share_bytes).max(MIN_OVERSIZED_BYTES)
     }
 
     /// Returns the size in bytes above which the state of a compressor or decompressor is oversized. It is above the
@@ -358,7 +422,7 @@ impl MemoryBudget {
         let oversized = Some(self.0.allowance.borrow().used()).filter(|used| *used > 0)?;
         let of_node = (oversized + PROCESS_OVERHEAD_BYTES) / self.0.cores.get();
         let of_core = self.total() - self.used(Class::TailCache) - self.used(Class::Undrained);
-        Some((self.share_bytes() * TOTAL_SHARES as usize).saturating_sub(of_node + of_core))
+        Some(self.0.bytes.saturating_sub(of_node + of_core))
     }
 
     /// Returns the current limit in bytes for the memory category `class`. The limit can vary, because some categories
@@ -381,8 +445,7 @@ impl MemoryBudget {
     /// Returns the bytes that the log tails and the cached disk reads may hold together. It matters on a small node, where
     /// the program itself takes much of the memory.
     fn max_cache_bytes(&self) -> usize {
-        let core_bytes = self.share_bytes() * TOTAL_SHARES as usize;
-        (core_bytes / 5 * 4).saturating_sub(PROCESS_OVERHEAD_BYTES / self.0.cores.get())
+        (self.0.bytes / 5 * 4).saturating_sub(PROCESS_OVERHEAD_BYTES / self.0.cores.get())
     }
 
     /// Returns the bytes that this core contributes to the node's [`CachePool`]. They are the sum of:
@@ -500,7 +563,7 @@ impl MemoryBudget {
     /// Returns a 64th of the core's memory, in bytes.
     #[inline]
     pub fn share_bytes(&self) -> usize {
-        self.of(Class::Responses).limit / class_shares(Class::Responses) as usize
+        self.0.bytes / TOTAL_SHARES as usize
     }
 
     fn of(&self, class: Class) -> &ClassBudget {
@@ -731,12 +794,11 @@ mod tests {
     use std::task::{Context, Wake, Waker};
 
     use super::*;
-    use crate::limits::POOL_SHARE;
 
     const CLASS: Class = Class::Responses;
 
     fn budget() -> MemoryBudget {
-        MemoryBudget::with_limits([100; Class::ALL.len()])
+        MemoryBudget::with_limits([100; Class::ALL.len()], 0)
     }
 
     #[test]
@@ -954,5 +1016,18 @@ mod tests {
         assert_eq!(count(), [0, 0, 0, 0], "the overdraft holder leaves too little memory for any waiter");
         drop((large, small, next));
         assert!(!budget.has_waiters(CLASS));
+    }
+
+    #[test]
+    fn network_cores_change_no_total_of_the_node() {
+        let total = |shards: usize, class| {
+            let node = NodeMemory { bytes: 32 << 30, shards, network_cores: 32 - shards };
+            node.limit(class, true) * shards as u64 + node.limit(class, false) * node.network_cores as u64
+        };
+        for class in Class::ALL.into_iter().filter(|class| class_shares(*class) > 0 || *class == Class::Partitions) {
+            assert_eq!(total(4, class), total(32, class), "{class:?}");
+        }
+        let node = NodeMemory { bytes: 32 << 30, shards: 4, network_cores: 28 };
+        assert_eq!(4 * node.core_bytes(true) + 28 * node.core_bytes(false), node.bytes);
     }
 }

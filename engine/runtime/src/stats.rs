@@ -535,6 +535,8 @@ pub struct DiskStats {
     pub busy_ns: Counter,
     /// On shard 0, the bytes of background work that the device's I/O scheduler allows in flight.
     pub window_bytes: Gauge,
+    /// On the first shard that uses the device, the durable writes per second at which it limits the broker, or 0.
+    pub iops_limit: Gauge,
     /// The other operations, by [`DiskWork`].
     pub work: [DiskWorkStats; DiskWork::ALL.len()],
 }

@@ -19,13 +19,15 @@ mod file_threads;
 pub(super) mod op;
 mod ring;
 mod slots;
+mod wake;
 
 use std::cell::RefCell;
 use std::future::Future;
 use std::io;
-use std::os::fd::RawFd;
+use std::os::fd::{OwnedFd, RawFd};
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
 use super::system;
@@ -33,6 +35,7 @@ use epoll::Epoll;
 use op::Op;
 use ring::Ring;
 use slots::Slots;
+pub(super) use wake::WakeTarget;
 
 #[expect(clippy::large_enum_variant, reason = "a core has only one value")]
 enum Kernel {
@@ -90,6 +93,22 @@ impl Driver {
     /// Returns true if the driver can run [`Op::SendZeroCopy`].
     pub(super) fn supports_zero_copy(&self) -> bool {
         matches!(*self.0.borrow(), Some(Inner { kernel: Kernel::Ring(_), .. }))
+    }
+
+    /// Returns a duplicate descriptor of the io_uring, if it can send and receive wake-ups.
+    fn ring_descriptor(&self) -> Option<OwnedFd> {
+        match &self.0.borrow().as_ref()?.kernel {
+            Kernel::Ring(ring) => ring.descriptor_for_wake_ups(),
+            Kernel::Epoll(_) => None,
+        }
+    }
+
+    /// Queues a wake-up for `target`. Returns false if that is not possible now.
+    fn send_wake_up(&self, target: &Arc<WakeTarget>) -> bool {
+        match self.0.try_borrow_mut().as_deref_mut() {
+            Ok(Some(Inner { kernel: Kernel::Ring(ring), .. })) => ring.send_wake_up(target),
+            _ => false,
+        }
     }
 
     /// Queues `op`, which starts with the next `drive` call at the latest. The returned future resolves to the kernel's

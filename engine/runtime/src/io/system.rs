@@ -5,7 +5,7 @@
 use std::ffi::{CStr, CString};
 use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
-use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicI32, AtomicI64, Ordering};
@@ -251,9 +251,14 @@ pub(super) fn listen_dual_stack(port: u16) -> io::Result<OwnedFd> {
     (address.sin6_family, address.sin6_port) = (libc::AF_INET6 as _, port.to_be());
     // SAFETY: `address` is valid for the call, and has the given size.
     check(unsafe { libc::bind(fd, (&raw const address).cast(), size_of_val(&address) as _) })?;
-    // SAFETY: the call takes no pointers.
-    check(unsafe { libc::listen(fd, libc::SOMAXCONN) })?;
+    listen(socket.as_fd())?;
     Ok(socket)
+}
+
+/// Makes `socket` listen with the longest accept queue that `net.core.somaxconn` allows. It may be listening already.
+pub(super) fn listen(socket: BorrowedFd<'_>) -> io::Result<()> {
+    // SAFETY: the call takes no pointers.
+    check(unsafe { libc::listen(socket.as_raw_fd(), libc::c_int::MAX) }).map(drop)
 }
 
 /// Returns the machine's canonical host name as Java finds it: the name that the address of the host name maps back to.

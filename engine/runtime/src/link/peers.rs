@@ -46,6 +46,10 @@ const PROBE_PAUSE: Duration = Duration::from_millis(20);
 /// The number of connections from peers not yet identified as cluster members is capped. Above the cap, the loop shuts
 /// some down and pauses until they have closed.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(1);
+/// For this long after a member of the cluster has completed a handshake, the accept loop waits for the unidentified
+/// connections that are younger than this, instead of evicting them. In a storm of members, none would finish
+/// otherwise.
+const HANDSHAKE_GRACE: Duration = Duration::from_millis(200);
 /// Minimum interval between warnings about peers that belong to another cluster, fail authentication, or have no
 /// version in common with this node.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
@@ -90,6 +94,8 @@ pub struct Peers<M> {
     /// Inbound connections, keyed by the order in which they were accepted.
     accepted: RefCell<BTreeMap<u64, Rc<InboundConnection>>>,
     deliver: Box<dyn Fn(Event<M>)>,
+    /// The end of the [`HANDSHAKE_GRACE`] after the latest handshake of a member.
+    grace_until: Cell<Instant>,
     next_warning: Cell<Instant>,
     /// Like `next_warning`, for peers that are not nodes. A client that keeps retrying must not hide other warnings.
     next_client_warning: Cell<Instant>,
@@ -112,6 +118,7 @@ struct Peer {
 struct InboundConnection {
     stream: Stream,
     address: IpAddr,
+    accepted_at: Instant,
     /// The identity of the remote node, as stated in its latest message on this connection. `None` before the first
     /// message.
     from: Cell<Option<Sender>>,
@@ -139,6 +146,7 @@ impl<M: PeerMessage> Peers<M> {
             classes_notify: Notify::default(),
             accepted,
             deliver: Box::new(deliver),
+            grace_until: Cell::default(),
             next_warning,
             next_client_warning: Cell::default(),
             last_inbound_peer,
@@ -360,18 +368,23 @@ impl<M: PeerMessage> Peers<M> {
 
     async fn accept(self: Rc<Self>, listener: Listener, max_unidentified: usize) {
         for number in 0.. {
+            while self.would_evict_too_early(max_unidentified) {
+                self.io.sleep(ACCEPT_PAUSE).await;
+            }
             match listener.accept().await.and_then(|(stream, from)| Ok((self.trust.as_server(stream)?, from))) {
                 Ok((stream, from)) => {
                     let accepted = Rc::new(InboundConnection {
                         stream,
                         address: from.ip(),
+                        accepted_at: self.io.now(),
                         from: Cell::new(None),
                         class: Cell::default(),
                         outbox: Rc::default(),
                     });
                     self.accepted.borrow_mut().insert(number, accepted.clone());
                     self.evict_excess(None, TrafficClass::Control, max_unidentified);
-                    self.io.spawn(Class::Foreground, self.clone().serve(number, accepted, from));
+                    // However many handshakes there are, the quorum keeps the share of the CPU of its own class.
+                    self.io.spawn(Class::Replication, self.clone().shake_hands(number, accepted, from));
                     // Evicted connections hold their file descriptors until their tasks exit.
                     while self.accepted.borrow().values().filter(|it| self.node_of(it).is_none()).count()
                         > max_unidentified
@@ -382,6 +395,15 @@ impl<M: PeerMessage> Peers<M> {
                 Err(_) => self.io.sleep(RECONNECT_DELAY).await,
             }
         }
+    }
+
+    /// Returns true if one more connection would evict a handshake that is likely to succeed.
+    fn would_evict_too_early(&self, max_unidentified: usize) -> bool {
+        let now = self.io.now();
+        let accepted = self.accepted.borrow();
+        let is_recent =
+            |it: &&Rc<InboundConnection>| now < it.accepted_at + HANDSHAKE_GRACE && self.node_of(it).is_none();
+        now < self.grace_until.get() && accepted.values().filter(is_recent).count() >= max_unidentified
     }
 
     /// Returns the node id of an inbound connection's peer, or `None` if the peer is not known to be a cluster member.
@@ -402,8 +424,30 @@ impl<M: PeerMessage> Peers<M> {
         }
     }
 
-    async fn serve(self: Rc<Self>, number: u64, accepted: Rc<InboundConnection>, address: SocketAddr) {
-        let served = self.serve_opened(&accepted, address).await;
+    /// Authenticates an inbound connection, performs the handshake, and starts the task that serves the connection.
+    async fn shake_hands(self: Rc<Self>, number: u64, accepted: Rc<InboundConnection>, address: SocketAddr) {
+        let io = &self.io;
+        let greet = async {
+            connection::with_timeout(io, LINK_TIMEOUT, self.trust.admit(io, &accepted.stream, address))
+                .await
+                .inspect_err(|error| self.trust.report_failure(address, error))?;
+            connection::with_timeout(io, LINK_TIMEOUT, self.greet(&accepted.stream)).await
+        };
+        let greeted = greet.await;
+        if greeted.as_ref().is_ok_and(|(sender, ..)| self.is_cluster_member(*sender)) {
+            self.grace_until.set(io.now() + HANDSHAKE_GRACE);
+        }
+        io.spawn(Class::Foreground, self.clone().serve(number, accepted, address, greeted));
+    }
+
+    async fn serve(
+        self: Rc<Self>,
+        number: u64,
+        accepted: Rc<InboundConnection>,
+        address: SocketAddr,
+        greeted: io::Result<(Sender, Channel, Version)>,
+    ) {
+        let served = async { self.serve_opened(&accepted, greeted?).await }.await;
         self.warn_on_refusal(&address, &served);
         if frame_error(&served) == Some(FrameError::BadMagic)
             && accepted.from.get().is_none()
@@ -426,17 +470,16 @@ impl<M: PeerMessage> Peers<M> {
         }
     }
 
-    /// Authenticates an inbound connection, then handles it according to its kind:
+    /// Handles an inbound connection after its handshake, according to its kind:
     ///
     /// - Metadata traffic is served here until the connection fails.
-    /// - For other traffic, returns after the handshake, so that the caller can hand the connection to the right
-    ///   core.
-    async fn serve_opened(&self, accepted: &InboundConnection, address: SocketAddr) -> io::Result<Handover> {
+    /// - For other traffic, returns at once, so that the caller can hand the connection to the right core.
+    async fn serve_opened(
+        &self,
+        accepted: &InboundConnection,
+        (sender, channel, version): (Sender, Channel, Version),
+    ) -> io::Result<Handover> {
         let (io, stream) = (&self.io, &accepted.stream);
-        connection::with_timeout(io, LINK_TIMEOUT, self.trust.admit(io, stream, address))
-            .await
-            .inspect_err(|error| self.trust.report_failure(address, error))?;
-        let (sender, channel, version) = connection::with_timeout(io, LINK_TIMEOUT, self.greet(stream)).await?;
         let class = match channel {
             Channel::Shards(route) => return Ok(Handover::Shard(ShardPeer { sender, route, version })),
             Channel::Gateway => return Ok(Handover::Gateway(sender)),

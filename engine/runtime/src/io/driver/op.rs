@@ -12,6 +12,7 @@ use std::rc::Rc;
 use bytes::{Bytes, BytesMut};
 use io_uring::types::{Fd, FsyncFlags};
 use io_uring::{opcode, squeue};
+use smallvec::SmallVec;
 
 use crate::io::buffer::Buffer;
 use crate::io::zero_copy::PinnedSend;
@@ -150,7 +151,7 @@ pub(in crate::io) enum Address {
 /// The `msghdr` and `iovec` array of a vectored send.
 pub(in crate::io) struct Message {
     header: libc::msghdr,
-    vector: Vec<libc::iovec>,
+    vector: SmallVec<[libc::iovec; 4]>,
 }
 
 const EMPTY_V6: libc::sockaddr_in6 = libc::sockaddr_in6 {
@@ -210,12 +211,13 @@ impl Message {
     /// bytes, which must not move while it is in use.
     fn new(chunks: &[Bytes]) -> Box<Message> {
         let part = |chunk: &Bytes| libc::iovec { iov_base: chunk.as_ptr().cast_mut().cast(), iov_len: chunk.len() };
-        let mut vector: Vec<_> = chunks.iter().take(MAX_CHUNKS).map(part).collect();
         // SAFETY: an all-zero `msghdr` is valid: it has no address, data or control data.
-        let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
-        header.msg_iov = vector.as_mut_ptr();
-        header.msg_iovlen = vector.len();
-        Box::new(Message { header, vector })
+        let header = unsafe { std::mem::zeroed() };
+        let mut message = Box::new(Message { header, vector: chunks.iter().take(MAX_CHUNKS).map(part).collect() });
+        // A short vector is inside the box, so its address is known only now.
+        message.header.msg_iov = message.vector.as_mut_ptr();
+        message.header.msg_iovlen = message.vector.len();
+        message
     }
 }
 

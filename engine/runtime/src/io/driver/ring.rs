@@ -4,15 +4,19 @@
 //! - The number of operations in the kernel is limited, and the excess waits in a backlog. The completion queue
 //!   normally has an entry for each of them. If it is smaller, the kernel buffers any overflow (`IORING_FEAT_NODROP`).
 //! - Network operations, which may wait for a peer indefinitely, always leave capacity for other operations.
+//! - A wake-up for another core never waits in a backlog, and does not count as an operation on either ring.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::sync::Arc;
 
-use io_uring::types::{CancelBuilder, TimeoutFlags, Timespec};
+use io_uring::types::{CancelBuilder, Fd, TimeoutFlags, Timespec};
 use io_uring::{EnterFlags, IoUring, Probe, cqueue, opcode, squeue};
 
 use super::op::{Kind, Op};
 use super::slots::Slots;
+use super::wake::WakeTarget;
 use crate::io::system;
 
 /// `IORING_NOTIF_USAGE_ZC_COPIED`: set in the result of a notification if the kernel copied the data.
@@ -22,6 +26,10 @@ const IGNORED: u64 = u64::MAX;
 /// The io_uring `user_data` value that identifies the timeout operation. Each ring has only one, which serves as its
 /// timer.
 const TIMER: u64 = u64::MAX - 1;
+/// The `user_data` of a wake-up from another core.
+const WOKEN: u64 = u64::MAX - 2;
+/// The upper half of the `user_data` of a wake-up that could not be sent. The lower half is the target's descriptor.
+const WAKE_UP_FAILED: u64 = 1 << 62;
 /// Number of io_uring completion queue entries reserved for cancellation and timer requests. Without them, pending
 /// network operations could use up all entries, leaving no way to cancel them.
 const RESERVED_CONTROL_ENTRIES: usize = 64;
@@ -34,6 +42,11 @@ const MAX_KERNEL_WORKERS: [u32; 2] = [crate::limits::MAX_CONCURRENT_FLUSHES as u
 pub(super) struct Ring {
     ring: IoUring,
     pub(super) supports_truncate: bool,
+    supports_wake_ups: bool,
+    /// The cores that this ring has woken, by the descriptor of their ring, which thereby stays open.
+    wake_targets: BTreeMap<RawFd, Arc<WakeTarget>>,
+    /// The descriptors of the wake-ups that may still be in the submission queue.
+    unsubmitted_wake_ups: Vec<RawFd>,
     /// For each [`Kind`] of operation, how many are in flight and which are still waiting to be submitted.
     kinds: [KindQueue; 3],
     control: VecDeque<squeue::Entry>,
@@ -96,6 +109,9 @@ impl Ring {
         Ok(Ring {
             ring,
             supports_truncate: probe.is_supported(opcode::Ftruncate::CODE),
+            supports_wake_ups: probe.is_supported(opcode::MsgRingData::CODE),
+            wake_targets: BTreeMap::new(),
+            unsubmitted_wake_ups: Vec::new(),
             kinds,
             control: VecDeque::new(),
             in_flight: 0,
@@ -119,6 +135,34 @@ impl Ring {
         let arguments = io_uring::types::SubmitArgs::new().timespec(&timeout);
         // The call ends with a completion, a timeout or a signal. The caller checks again in every case.
         let _ = self.ring.submitter().submit_with_args(1, &arguments);
+    }
+
+    /// Returns a duplicate of the ring's descriptor, or `None` if the kernel cannot send wake-ups between rings.
+    pub(super) fn descriptor_for_wake_ups(&self) -> Option<OwnedFd> {
+        // SAFETY: the ring keeps the descriptor open during the call.
+        let descriptor = unsafe { BorrowedFd::borrow_raw(self.ring.as_raw_fd()) };
+        self.supports_wake_ups.then(|| descriptor.try_clone_to_owned().ok())?
+    }
+
+    /// Pushes a wake-up for `target` to the submission queue. Returns false if the target has no ring or the queue is
+    /// full.
+    pub(super) fn send_wake_up(&mut self, target: &Arc<WakeTarget>) -> bool {
+        let Some(descriptor) = target.ring.get().map(OwnedFd::as_raw_fd) else { return false };
+        self.wake_targets.entry(descriptor).or_insert_with(|| target.clone());
+        let entry = opcode::MsgRingData::new(Fd(descriptor), 0, WOKEN, None).build();
+        let entry = entry.flags(squeue::Flags::SKIP_SUCCESS).user_data(WAKE_UP_FAILED | descriptor as u64);
+        // SAFETY: the entry points to no memory.
+        let pushed = unsafe { self.ring.submission().push(&entry) }.is_ok();
+        self.unsubmitted_wake_ups.extend(pushed.then_some(descriptor));
+        pushed
+    }
+
+    /// Signals the eventfds of the queued wake-ups, unless the kernel has just taken the whole submission queue.
+    fn settle_wake_ups(&mut self) {
+        if !self.unsubmitted_wake_ups.is_empty() && !self.ring.submission().is_empty() {
+            self.unsubmitted_wake_ups.iter().for_each(|descriptor| self.wake_targets[descriptor].signal_event());
+        }
+        self.unsubmitted_wake_ups.clear();
     }
 
     /// Queues `op`, which is in the slot `index`.
@@ -182,6 +226,7 @@ impl Ring {
         loop {
             self.fill();
             let (submitted, rejected) = self.enter(enter);
+            self.settle_wake_ups();
             enter = false;
             let reaped = self.reap(slots);
             // Keep going if reaping let the kernel accept more, or if submitting freed queue entries for the backlog.
@@ -244,6 +289,7 @@ impl Ring {
         // SAFETY: no argument is passed, and all memory that the queued entries point to is valid (see `push`).
         let result =
             unsafe { self.ring.submitter().enter::<libc::sigset_t>(queued, 1, EnterFlags::GETEVENTS.bits(), None) };
+        self.settle_wake_ups();
         // The next `drive` call handles any temporary error.
         if let Err(error) = result {
             let transient_codes = [libc::EINTR, libc::EBUSY, libc::EAGAIN, libc::ENOMEM];
@@ -259,6 +305,13 @@ impl Ring {
         loop {
             let Some(entry) = self.ring.completion().next() else { return reaped };
             reaped += 1;
+            if entry.user_data() == WOKEN {
+                continue;
+            }
+            if entry.user_data() >> 32 == WAKE_UP_FAILED >> 32 {
+                self.wake_targets[&(entry.user_data() as RawFd)].signal_event();
+                continue;
+            }
             let index = entry.user_data() as usize;
             if cqueue::notif(entry.flags()) {
                 slots.on_notification(index, entry.result() & USAGE_COPIED != 0);

@@ -46,6 +46,7 @@ pub(super) async fn listen(io: &LinuxIo, address: SocketAddr) -> io::Result<Linu
         socket = bind(address);
     }
     let socket = socket?;
+    system::listen(socket.as_fd())?;
     let address = socket.local_addr()?;
     Ok(LinuxListener { core: io.0.clone(), socket: Rc::new(socket), address })
 }

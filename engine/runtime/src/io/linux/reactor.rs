@@ -33,9 +33,10 @@ const MAX_POLL_NS: u64 = 50_000;
 /// Runs the core's I/O event loop until shutdown. It processes I/O operations, timers and wake-ups from other
 /// cores, and sleeps when there is no work.
 pub(super) async fn run_reactor(core: Rc<Core>) {
-    let event = Rc::new(core.remote_waker.event().expect("failed to duplicate the core's wake-up eventfd"));
+    let event = Rc::new(core.remote_waker.target.event().expect("failed to duplicate the core's wake-up eventfd"));
     let mut reactor = Reactor { core: &core, event, event_read: None, idle_since: None, last_poll: None };
     let (mut spare, mut round) = (Vec::new(), 0);
+    core.driver.start_sending_wake_ups(&core.remote_waker.target);
     while !core.ended.get() {
         if reactor.should_sleep() {
             reactor.sleep();
@@ -64,6 +65,7 @@ pub(super) async fn run_reactor(core: Rc<Core>) {
             futures_lite::future::yield_now().await;
         }
     }
+    core.driver.stop_sending_wake_ups();
 }
 
 struct Reactor<'a> {

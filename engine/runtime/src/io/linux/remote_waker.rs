@@ -7,9 +7,9 @@
 //! signals it. Each side writes its own flag, issues a full fence and reads the other's flag, so at least one side sees
 //! the other. The tests in `engine/loom` compile this file and check the invariant.
 
-use std::os::fd::{AsFd, OwnedFd};
 #[cfg(not(loom))]
 use std::sync;
+use std::sync::Arc;
 use std::task::Waker;
 
 #[cfg(loom)]
@@ -17,12 +17,11 @@ use loom::sync;
 use sync::atomic::{AtomicBool, Ordering, fence};
 use sync::{Mutex, MutexGuard};
 
-use crate::io::system;
+use crate::io::driver::WakeTarget;
 
 /// The queue through which other cores wake one core's tasks.
 pub(super) struct RemoteWaker {
-    /// The eventfd that other cores signal to wake this core from sleep. This core reads it through io_uring.
-    event: OwnedFd,
+    pub(super) target: Arc<WakeTarget>,
     asleep: AtomicBool,
     has_wakers: AtomicBool,
     /// Wakers queued by other cores, or `None` once this core has shut down.
@@ -30,18 +29,13 @@ pub(super) struct RemoteWaker {
 }
 
 impl RemoteWaker {
-    pub(super) fn new(event: OwnedFd) -> RemoteWaker {
+    pub(super) fn new(target: Arc<WakeTarget>) -> RemoteWaker {
         RemoteWaker {
-            event,
+            target,
             asleep: AtomicBool::new(false),
             has_wakers: AtomicBool::new(false),
             wakers: Mutex::new(Some(Vec::new())),
         }
-    }
-
-    /// Returns a duplicate descriptor of the eventfd that other cores signal to wake this core.
-    pub(super) fn event(&self) -> std::io::Result<OwnedFd> {
-        self.event.try_clone()
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Vec<Waker>>> {
@@ -58,7 +52,7 @@ impl RemoteWaker {
         fence(Ordering::SeqCst);
         // The swap ensures that only one of several concurrent callers signals the core.
         if self.asleep.load(Ordering::Relaxed) && self.asleep.swap(false, Ordering::Relaxed) {
-            system::signal(self.event.as_fd());
+            self.target.signal();
         }
     }
 
@@ -70,8 +64,8 @@ impl RemoteWaker {
         !self.has_wakers.load(Ordering::Relaxed)
     }
 
-    /// Records that this core is no longer asleep, so that other cores need not signal its eventfd when they wake one
-    /// of its tasks.
+    /// Records that this core is no longer asleep, so that other cores need not signal it when they wake one of its
+    /// tasks.
     pub(super) fn mark_awake(&self) {
         self.asleep.store(false, Ordering::Relaxed);
     }

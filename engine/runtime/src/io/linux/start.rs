@@ -18,7 +18,7 @@ use super::remote_waker::RemoteWaker;
 use super::task::{self, CountedTask};
 use super::timers::Timers;
 use super::{Core, DirectIo, IoBackend, IoOptions, LinuxIo, RandomNumbers, Tasks, scheduler};
-use crate::io::driver::Driver;
+use crate::io::driver::{Driver, WakeTarget};
 use crate::io::system;
 use crate::io::{Class, Io, LocalFuture};
 
@@ -192,7 +192,7 @@ fn run_threads(
     new_main: &dyn Fn() -> CoreMain,
 ) -> Result<(), StartError> {
     let failed = |core| move |source| StartError::System { core, source };
-    let remote_waker = |core| Ok(Arc::new(RemoteWaker::new(system::eventfd().map_err(failed(core))?)));
+    let remote_waker = |core| Ok(Arc::new(RemoteWaker::new(WakeTarget::new().map_err(failed(core))?)));
     let remote_wakers = (0..cores.len()).map(remote_waker).collect::<Result<Vec<_>, StartError>>()?;
     let (report, reports) = mpsc::channel();
     let mut threads = Vec::new();

@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use super::activity::Activity;
 use super::disk::{Disk, Inode};
 use super::faults::{Coverage, FaultClass, Faults};
 use super::files::DiskOperation;
@@ -71,6 +72,7 @@ impl Wake for TaskWaker {
 
 struct Running {
     node: usize,
+    core: usize,
     is_main: bool,
     /// The task's future, or `None` while it is being polled.
     future: Option<Task>,
@@ -140,6 +142,7 @@ pub(super) struct Machine {
     /// Offset of the machine's wall clock from virtual time, in milliseconds.
     pub(super) clock_offset_ms: i64,
     pub(super) random: Random,
+    pub(super) activity: Activity,
 }
 
 /// A test callback that the simulator calls at a fixed interval of virtual time, between task polls and events.
@@ -292,6 +295,7 @@ impl Sim {
             parked: Vec::new(),
             clock_offset_ms: 0,
             random: Random::stream(self.seed, 0x1000 + node as u64),
+            activity: Activity::default(),
         });
         self.disks.borrow_mut().push(Disk::new(Random::stream(self.seed, 0x2000 + node as u64)));
         node
@@ -324,7 +328,7 @@ impl Sim {
         machine.incarnation
     }
 
-    pub(super) fn spawn(&self, node: usize, incarnation: u32, is_main: bool, future: Task) {
+    pub(super) fn spawn(&self, (node, core): (usize, usize), incarnation: u32, is_main: bool, future: Task) {
         // Discard tasks spawned by a process that is being torn down.
         if !self.is_alive(node, incarnation) {
             return;
@@ -338,7 +342,7 @@ impl Sim {
         let key = TaskKey { slot: index, generation: slot.generation };
         let signal = Arc::new(TaskWaker { key, queued: AtomicBool::new(true), signals: self.signals.clone() });
         let waker = Waker::from(signal.clone());
-        slot.task = Some(Running { node, is_main, future: Some(future), signal, waker });
+        slot.task = Some(Running { node, core, is_main, future: Some(future), signal, waker });
         lock(&self.signals).ready.push(key);
     }
 
@@ -408,12 +412,13 @@ impl Sim {
     }
 
     fn poll_untimed(&self, key: TaskKey) {
-        let Some((mut future, waker)) = self.take_task(key) else { return };
+        let Some((mut future, waker, (node, core))) = self.take_task(key) else { return };
         let cost = self.scheduling_rng.borrow_mut().below(1000);
         self.now.set(self.now.get() + cost);
         self.poll_cost.set(0);
         self.trace_event(2, u64::from(key.slot), u64::from(key.generation));
         let finished = future.as_mut().poll(&mut Context::from_waker(&waker)) == Poll::Ready(());
+        self.machines.borrow_mut()[node].activity.add_work(core, 1 + self.poll_cost.get());
         if finished {
             drop(future);
             self.finish_task(key);
@@ -425,7 +430,7 @@ impl Sim {
         task.future = Some(future);
     }
 
-    fn take_task(&self, key: TaskKey) -> Option<(Task, Waker)> {
+    fn take_task(&self, key: TaskKey) -> Option<(Task, Waker, (usize, usize))> {
         let mut tasks = self.tasks.borrow_mut();
         let slot = &mut tasks.slots[key.slot as usize];
         if slot.generation != key.generation {
@@ -438,7 +443,7 @@ impl Sim {
             return None;
         }
         task.signal.queued.store(false, Ordering::Relaxed);
-        Some((task.future.take()?, task.waker.clone()))
+        Some((task.future.take()?, task.waker.clone(), (task.node, task.core)))
     }
 
     fn finish_task(&self, key: TaskKey) {
@@ -510,7 +515,9 @@ impl Sim {
             Event::MailboxDelivery { node, incarnation, from, to, inbox } => {
                 if self.is_alive(node, incarnation) {
                     self.trace_event(5, from as u64, to as u64);
+                    self.machines.borrow_mut()[node].activity.messages += 1;
                     if let Some(waker) = inbox.deliver_from(from) {
+                        self.machines.borrow_mut()[node].activity.wake_ups += 1;
                         waker.wake();
                     }
                 }

@@ -7,6 +7,7 @@
 //!
 //! Invariant: the same seed and program always produce the same history, and so the same [`World::trace_hash`].
 
+mod activity;
 mod disk;
 mod executor;
 mod faults;
@@ -29,6 +30,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub use activity::Activity;
 pub use disk::CorruptRange;
 use executor::{Event, Sim, Task, WALL_CLOCK_ORIGIN_MS, Watcher, address_of, nanoseconds};
 pub use faults::{Coverage, FaultClass, Faults, PathFilter};
@@ -103,8 +105,18 @@ impl World {
         for core in 0..cores {
             let io = self.handle(node, incarnation, core);
             let task: Task = Box::pin(main(Io::from(io)));
-            self.0.spawn(node.0, incarnation, true, task);
+            self.0.spawn((node.0, core), incarnation, true, task);
         }
+    }
+
+    /// Returns the counts of what `node` has done so far.
+    pub fn activity(&self, node: NodeId) -> Activity {
+        self.0.machines.borrow()[node.0].activity.clone()
+    }
+
+    /// Returns the number of open connections that `from` has made to `to`.
+    pub fn connections(&self, from: NodeId, to: NodeId) -> usize {
+        self.0.net.borrow().count_connections([from.0, to.0])
     }
 
     fn handle(&self, node: NodeId, incarnation: u32, core: usize) -> SimIo {
@@ -561,7 +573,7 @@ impl SimIo {
 
     /// Spawns a detached task on this core; see [`Io::spawn`].
     pub(crate) fn spawn(&self, _class: Class, future: super::LocalFuture<'static, ()>) {
-        self.sim.spawn(self.node, self.incarnation, false, future);
+        self.sim.spawn((self.node, self.core), self.incarnation, false, future);
     }
 
     /// Records that the running task did about `cost` microseconds of work. Tests use the total per poll to detect

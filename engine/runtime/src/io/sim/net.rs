@@ -117,6 +117,11 @@ impl Net {
         }
     }
 
+    /// Returns the number of connections whose two ends are on `nodes`, beginning with the initiator.
+    pub(super) fn count_connections(&self, nodes: [usize; 2]) -> usize {
+        self.connections.values().filter(|it| it.ends.each_ref().map(|end| end.node) == nodes).count()
+    }
+
     fn next_id(&mut self) -> u64 {
         self.next += 1;
         self.next
@@ -224,6 +229,7 @@ impl SimStream {
     pub(crate) async fn write_once(&self, chunks: Vec<Bytes>) -> (io::Result<usize>, Vec<Bytes>) {
         self.0.io.check_alive().await;
         let (done, result) = oneshot();
+        self.0.io.sim.machines.borrow_mut()[self.0.io.node].activity.sends += 1;
         self.0.io.sim.start_write(self.0.connection, self.0.side, chunks, done);
         match result.await {
             Some(result) => result,
@@ -357,6 +363,7 @@ impl SimIo {
         let node = self.node_at(address.ip()).ok_or_else(|| os_error(libc::EHOSTUNREACH))?;
         let (done, result) = oneshot();
         let deadline = self.sim.now() + CONNECT_TIMEOUT;
+        self.sim.machines.borrow_mut()[self.node].activity.connects += 1;
         let delay = self.sim.network_delay();
         self.sim.schedule(delay, Event::Connect(Connecting { io: self.clone(), to: address, node, deadline, done }));
         match result.await {

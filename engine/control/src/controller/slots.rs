@@ -7,6 +7,9 @@
 //!   number of shards. The first goes to the shard with the fewest replicas of that role.
 //! - A replica that is added later goes to the shard with the fewest replicas of its topic and role, and among those to
 //!   the one with the fewest replicas of its role.
+//! - A follower stays in the *class* of its partition's other replicas, if their brokers have as many shards as its
+//! own.   A class has at most four shards. A shard therefore has links to at most four shards of another broker, and
+//! the   links of a cluster grow with the number of shards instead of its square.
 //!
 //! Invariant: a broker's slot for a partition never changes. The broker keeps a log for the partition until the topic
 //! is deleted, and a second log on another shard would lose against the first at the next recovery.
@@ -20,6 +23,9 @@ use wire::protocol::Uuid;
 
 use super::Context;
 use super::brokers::PARTITIONS_PER_COST;
+
+/// The most shards of a broker that are in one class.
+const SHARDS_PER_CLASS: usize = 4;
 
 /// Gives a slot to every replica in the records of `context` that has none.
 pub(super) async fn assign(context: &mut Context<'_>) {
@@ -46,7 +52,7 @@ pub(super) async fn assign(context: &mut Context<'_>) {
     }
     for (topic_id, changed) in topics {
         let mut spread = match image.topics.get(&topic_id) {
-            None => TopicSpread::New(BTreeMap::new()),
+            None => TopicSpread { sequences: Some(BTreeMap::new()), counts: BTreeMap::new() },
             Some(topic) => {
                 context.yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
                 let unchanged = (0..).zip(&topic.partitions).filter(|(index, _)| !changed.contains_key(index));
@@ -57,7 +63,9 @@ pub(super) async fn assign(context: &mut Context<'_>) {
             context.yield_budget.spend(1).await;
             let missing: Vec<_> = state.roles().filter(|(broker, _)| state.slot(*broker).is_none()).collect();
             for (broker, role) in missing {
-                let slot = spread.take_slot(&totals, broker, shards_of(image, broker), role);
+                let shards = shards_of(image, broker);
+                let class = class_of(image, state, shards).filter(|_| role == Role::Follower);
+                let slot = spread.take_slot(&totals, broker, shards, role, class);
                 totals.add_replica(broker, slot, role);
                 state.slots.push((broker, slot));
             }
@@ -69,12 +77,24 @@ fn shards_of(image: &MetadataImage, broker: i32) -> usize {
     image.brokers.get(&broker).map_or(1, |broker| broker.counted_shards())
 }
 
+/// Returns the number of classes on a broker. The class of a shard is its index modulo that number.
+fn classes(shards: usize) -> usize {
+    shards.div_ceil(SHARDS_PER_CLASS)
+}
+
+/// Returns the class of the partition's first replica that has a slot on a broker with `shards` shards. Returns `None`
+/// if there is no such replica, or only one class.
+fn class_of(image: &MetadataImage, state: &PartitionState, shards: usize) -> Option<usize> {
+    let mut comparable = state.roles().filter(|(broker, _)| classes(shards) > 1 && shards_of(image, *broker) == shards);
+    comparable.find_map(|(broker, _)| Some(state.slot(broker)? as usize % shards % classes(shards)))
+}
+
 /// The slots that one topic has so far, by broker id and role.
-enum TopicSpread {
-    /// The next slot of each sequence.
-    New(BTreeMap<(i32, Role), u32>),
+struct TopicSpread {
+    /// The next slot of each sequence, if the topic is new.
+    sequences: Option<BTreeMap<(i32, Role), u32>>,
     /// The number of the topic's replicas on each shard.
-    Existing(BTreeMap<(i32, Role), Vec<u32>>),
+    counts: BTreeMap<(i32, Role), Vec<u32>>,
 }
 
 impl TopicSpread {
@@ -88,35 +108,40 @@ impl TopicSpread {
                 counts[shard] += 1;
             }
         }
-        TopicSpread::Existing(counts)
+        TopicSpread { sequences: None, counts }
     }
 
     /// Returns the slot for one more replica of the topic on `broker`, which has `shards` shards.
-    fn take_slot(&mut self, totals: &ShardCounts, broker: i32, shards: usize, role: Role) -> u32 {
-        let total = |shard| totals.get(broker, shard, role);
-        match self {
-            TopicSpread::New(next) => {
-                let next = next.entry((broker, role)).or_insert_with(|| emptiest_slot(shards, role, |_| 0, total));
+    fn take_slot(&mut self, totals: &ShardCounts, broker: i32, shards: usize, role: Role, class: Option<usize>) -> u32 {
+        let counts = self.counts.entry((broker, role)).or_insert_with(|| vec![0; shards]);
+        let emptiest = || emptiest_slot(shards, role, class, |shard| counts[shard], |it| totals.get(broker, it, role));
+        let slot = match self.sequences.as_mut().filter(|_| class.is_none()) {
+            Some(sequences) => {
+                let next = sequences.entry((broker, role)).or_insert_with(emptiest);
                 std::mem::replace(next, next.wrapping_add(1))
             }
-            TopicSpread::Existing(counts) => {
-                let counts = counts.entry((broker, role)).or_insert_with(|| vec![0; shards]);
-                let slot = emptiest_slot(shards, role, |shard| counts[shard], total);
-                counts[slot as usize % shards] += 1;
-                slot
-            }
-        }
+            None => emptiest(),
+        };
+        counts[slot as usize % shards] += 1;
+        slot
     }
 }
 
-/// Returns a slot on the shard with the lowest count `of_topic`, and among those the lowest `total`.
+/// Returns a slot on the shard of `class` with the lowest count `of_topic`, and among those the lowest `total`.
 ///
 /// Followers begin at the middle shard, so that a few partitions do not share shards while others stay empty. Each
 /// replica that a shard already has raises the slot by `shards`. The slots of successive small topics are thus
 /// consecutive too, and they spread over any cores that the broker gets later.
-fn emptiest_slot(shards: usize, role: Role, of_topic: impl Fn(usize) -> u32, total: impl Fn(usize) -> u32) -> u32 {
+fn emptiest_slot(
+    shards: usize,
+    role: Role,
+    class: Option<usize>,
+    of_topic: impl Fn(usize) -> u32,
+    total: impl Fn(usize) -> u32,
+) -> u32 {
     let first = if role == Role::Follower { shards / 2 } else { 0 };
     let rank = |slot: &usize| (of_topic(slot % shards), total(slot % shards));
-    let slot = (first..first + shards).min_by_key(rank).expect("a broker has a shard");
+    let is_in_class = |slot: &usize| class.is_none_or(|class| slot % shards % classes(shards) == class);
+    let slot = (first..first + shards).filter(is_in_class).min_by_key(rank).expect("a class has a shard");
     u32::try_from(slot + shards * total(slot % shards) as usize).unwrap_or(slot as u32)
 }

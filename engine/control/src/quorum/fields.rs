@@ -30,7 +30,14 @@ variants!(Step {
     8 => Undrain(node, now_ms),
 });
 fields!(Move { id, from, to, bytes });
-fields!(LoadReport { disk, max_replica_bytes, sizes, counts_overhead });
+fields!(LoadReport {
+    disk,
+    max_replica_bytes,
+    sizes,
+    counts_overhead,
+    #[since(V2)]
+    rates
+});
 
 fields!(NewTopic { name, partitions, replication_factor, assignments, configs });
 fields!(TopicName { name, id });

@@ -284,7 +284,7 @@ impl<'a> Layout<'a> {
     }
 
     /// Returns the shard of the replica on `broker`, or `None` if the replica is new or the broker has only one shard.
-    fn shard(&self, partition: usize, broker: usize) -> Option<usize> {
+    pub(super) fn shard(&self, partition: usize, broker: usize) -> Option<usize> {
         let broker = self.cluster.brokers.get(broker).filter(|broker| broker.shards > 1)?;
         let partition = &self.cluster.partitions[partition];
         let (_, slot) = partition.replicas.iter().zip(&partition.slots).find(|(id, _)| **id == broker.id)?;

@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::Work;
+use super::hot_leaders::LeaderTraffic;
 use super::layout::{Layout, scrambled};
 use super::shards::MAX_CANDIDATES;
 use super::shares::{Measure, SparseCounts};
@@ -24,6 +25,8 @@ pub(super) struct Leaders<'a, 'c> {
     topics: Vec<SparseCounts>,
     /// The traffic of the partitions that prefer each broker.
     traffic: Vec<i128>,
+    /// As of the start. No edge brings together two hot leaders that were apart then.
+    shard_traffic: LeaderTraffic,
     /// For each leader and follower, their partitions. Every list is non-empty and starts with a partition that the
     /// leader still has. Later entries may be out of date.
     edges: Vec<BTreeMap<usize, VecDeque<usize>>>,
@@ -36,6 +39,7 @@ impl<'a, 'c> Leaders<'a, 'c> {
             counts: Measure::new(vec![0; brokers], Vec::new(), 0.0, 0.0),
             topics: layout.topics.iter().map(|_| SparseCounts::default()).collect(),
             traffic: vec![0; brokers],
+            shard_traffic: LeaderTraffic::new(layout, work).await,
             edges: vec![BTreeMap::new(); brokers],
             layout,
         };
@@ -66,7 +70,9 @@ impl<'a, 'c> Leaders<'a, 'c> {
         let (slot, leader) = (&self.layout.partitions[partition], self.leader(partition));
         if slot.is_movable && self.layout.is_eligible(leader) {
             for follower in slot.replicas[1..].iter().filter(|broker| self.layout.is_eligible(**broker)) {
-                self.edges[leader].entry(*follower).or_default().push_back(partition);
+                if !self.shard_traffic.would_collide(self.layout, partition, *follower) {
+                    self.edges[leader].entry(*follower).or_default().push_back(partition);
+                }
             }
         }
     }

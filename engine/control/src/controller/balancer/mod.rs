@@ -15,6 +15,7 @@
 //!
 //! The module uses only the standard library, so that the command line can plan for a Kafka cluster too.
 
+mod hot_leaders;
 mod layout;
 mod leaders;
 mod rebalance;
@@ -95,7 +96,7 @@ pub struct Partition {
     pub bytes: u64,
     /// The most bytes that a replica needs beyond its size, for preallocation and compaction.
     pub overhead: u64,
-    /// The leader's traffic, in any unit. It decides which leaders move, but never causes a move.
+    /// The produce rate, in bytes per second. It decides which leaders move, and never causes a copy.
     pub traffic: u64,
     /// True if a rebalance must leave the partition alone. The other goals change it regardless.
     pub pinned: bool,
@@ -173,7 +174,7 @@ pub enum Reason {
     TopicSpread,
     /// The brokers held unequal numbers of replicas.
     Replicas,
-    /// Some brokers were the preferred leader of more partitions than others. The move only reorders the replicas.
+    /// Some brokers or shards had more leaders or busier ones than others. The move only reorders the replicas.
     Leaders,
     /// A replica was on the broker to evacuate.
     Evacuation,
@@ -310,6 +311,13 @@ pub enum SkewKind {
     Replicas,
     /// It is the preferred leader of too many or too few partitions.
     Leaders,
+    /// It has two busy leaders on one shard. `actual` is the traffic of the first, and `share` that of the second.
+    HotLeaders {
+        /// The partition that should get another preferred leader, and the one that stays, as indices.
+        partitions: [usize; 2],
+        /// The node id of that preferred leader.
+        successor: i32,
+    },
 }
 
 /// Returns the moves that reach `goal`.

@@ -11,6 +11,7 @@
 
 use std::cmp::Reverse;
 
+use super::hot_leaders::{LeaderTraffic, Separation};
 use super::layout::{Layout, scrambled};
 use super::leaders::Leaders;
 use super::shards::MAX_CANDIDATES;
@@ -32,7 +33,16 @@ pub(super) async fn run(layout: &mut Layout<'_>, work: &mut Work<impl AsyncFnMut
             break;
         }
     }
+    separate_hot_leaders(layout, work).await;
     Leaders::new(layout, work).await.even_out(work).await;
+    separate_hot_leaders(layout, work).await;
+}
+
+async fn separate_hot_leaders(layout: &mut Layout<'_>, work: &mut Work<impl AsyncFnMut()>) {
+    for Separation { partition, to, .. } in LeaderTraffic::new(layout, work).await.separate(layout, work).await {
+        work.add(16).await;
+        layout.prefer(partition, to);
+    }
 }
 
 pub(super) async fn skew(layout: &mut Layout<'_>, work: &mut Work<impl AsyncFnMut()>) -> Vec<Skew> {
@@ -44,6 +54,14 @@ pub(super) async fn skew(layout: &mut Layout<'_>, work: &mut Work<impl AsyncFnMu
         let (actual, share) = (measure.loads[broker] as u64, measure.shares[broker].round() as u64);
         Some(Skew { broker: layout.brokers[broker].id, kind, actual, share })
     };
+    for Separation { partition, neighbour, from, to } in
+        LeaderTraffic::new(layout, work).await.separate(layout, work).await
+    {
+        let partitions = [partition, neighbour];
+        let [actual, share] = partitions.map(|it| layout.cluster.partitions[it].traffic);
+        let kind = SkewKind::HotLeaders { partitions, successor: layout.brokers[to].id };
+        found[from].get_or_insert(Skew { broker: layout.brokers[from].id, kind, actual, share });
+    }
     let mut search = Search::new(layout, work).await;
     for (quantity, kind) in [(Quantity::Bytes, SkewKind::Bytes), (Quantity::Replicas, SkewKind::Replicas)] {
         for &broker in &eligible {

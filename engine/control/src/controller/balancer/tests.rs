@@ -194,6 +194,29 @@ fn leaders_pass_along_a_chain_without_copying() {
 }
 
 #[test]
+fn hot_leaders_are_separated_only_if_a_replica_has_an_idle_shard() {
+    let with_slots = |slots: [[u32; 2]; 4], traffic: [u64; 4]| {
+        let mut cluster = small_cluster(2, &[&[0, 1], &[0, 1], &[1, 0], &[1, 0]]);
+        cluster.brokers.iter_mut().for_each(|broker| broker.shards = 4);
+        for ((partition, slots), traffic) in cluster.partitions.iter_mut().zip(slots).zip(traffic) {
+            partition.slots = slots.into();
+            partition.traffic = traffic * MIB;
+        }
+        cluster
+    };
+    let moves = |cluster: &Cluster| plan(cluster, Goal::Rebalance, Options::default()).unwrap().moves;
+    let colliding = with_slots([[0, 1], [4, 2], [1, 1], [3, 3]], [9, 8, 0, 0]);
+    let kinds = Vec::from_iter(skew(&colliding, Options::default()).iter().map(|it| (it.broker, it.kind)));
+    assert_eq!(kinds, [(0, SkewKind::HotLeaders { partitions: [1, 0], successor: 1 })]);
+    let changed = moves(&colliding);
+    assert_eq!(changed[0], Move { partition: 1, replicas: vec![1, 0], bytes: 0, reason: Reason::Leaders });
+    assert!(changed[1..].iter().all(|it| it.partition > 1 && it.bytes == 0), "{changed:?}");
+
+    assert_eq!(moves(&with_slots([[0, 1], [1, 2], [1, 1], [3, 3]], [9, 8, 0, 0])), [], "they are on two shards");
+    assert_eq!(moves(&with_slots([[0, 1], [4, 2], [1, 1], [2, 3]], [9, 8, 5, 5])), [], "no shard is idle");
+}
+
+#[test]
 fn traffic_decides_which_leaders_move() {
     for busy in [[0, 1], [0, 2], [0, 3], [1, 2], [1, 3], [2, 3]] {
         let mut cluster = small_cluster(2, &[&[0, 1][..]; 4]);

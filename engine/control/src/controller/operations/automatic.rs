@@ -9,9 +9,9 @@ use engine_metadata::metadata::operations::{Goal, OperationState};
 use engine_metadata::metadata::{MetadataImage, Settings};
 
 use super::View;
-use super::planning::describe_skew;
+use super::planning::DescribedSkew;
 use super::steps::{Move, Step};
-use crate::controller::balancer::{Skew, SkewKind};
+use crate::controller::balancer::SkewKind;
 
 /// The shortest interval between checks of the balance.
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -40,7 +40,7 @@ pub(super) async fn reason_to_pause(view: &View<'_>) -> Option<String> {
 }
 
 /// Returns the reason why the automatic balancer may not start a rebalance now, although there may be `skew`.
-pub(super) async fn reason_not_to_start(view: &View<'_>, skew: &[Skew]) -> Option<String> {
+pub(super) async fn reason_not_to_start(view: &View<'_>, skew: &[DescribedSkew]) -> Option<String> {
     if let Some(reason) = reason_to_pause(view).await {
         return Some(reason);
     }
@@ -77,7 +77,7 @@ impl AutomaticBalancer {
             return None;
         }
         let planned = view.plan(&Goal::Rebalance, true).await.ok().filter(|planned| !planned.moves.is_empty())?;
-        let cause = Some(skew.iter().take(MAX_CAUSES).map(describe_skew).collect::<Vec<_>>().join(" "));
+        let cause = Some(skew.iter().take(MAX_CAUSES).map(|it| it.sentence.as_str()).collect::<Vec<_>>().join(" "));
         let (throttle, queued) = (view.throttle(None), planned.work());
         Some((Step::Start { goal: Goal::Rebalance, cause, throttle, queued, now_ms: view.now_ms }, planned.moves))
     }

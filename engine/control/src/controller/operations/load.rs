@@ -12,6 +12,8 @@ use engine_runtime::limits::disk_full_threshold;
 
 /// The maximum number of replicas in one report, which limits the report to 7 MB.
 const MAX_REPORTED_REPLICAS: usize = 250_000;
+/// The maximum number of produce rates in one report.
+const MAX_REPORTED_RATES: usize = 10_000;
 
 /// One broker's report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -24,19 +26,35 @@ pub struct LoadReport {
     pub sizes: Vec<(PartitionId, u64)>,
     /// True if the broker's `--max-disk` also counts the preallocation and the compaction output of a replica.
     pub counts_overhead: bool,
+    /// The recent produce rates of the busiest leaders in bytes per second, sorted by partition. Empty at level 1.
+    pub rates: Vec<(PartitionId, u64)>,
 }
 
 impl LoadReport {
     /// Creates a report. If there are too many replicas, the smallest are omitted.
-    pub fn new(disk: Option<(u64, u64)>, mut sizes: Vec<(PartitionId, u64)>) -> LoadReport {
-        sizes.retain(|(_, bytes)| *bytes > 0);
-        if sizes.len() > MAX_REPORTED_REPLICAS {
-            sizes.select_nth_unstable_by_key(MAX_REPORTED_REPLICAS, |(_, bytes)| std::cmp::Reverse(*bytes));
-            sizes.truncate(MAX_REPORTED_REPLICAS);
-        }
-        sizes.sort_unstable();
-        LoadReport { disk, max_replica_bytes: None, sizes, counts_overhead: false }
+    pub fn new(disk: Option<(u64, u64)>, sizes: Vec<(PartitionId, u64)>) -> LoadReport {
+        LoadReport { disk, sizes: largest(sizes, MAX_REPORTED_REPLICAS), ..LoadReport::default() }
     }
+
+    /// Adds the produce rates. If there are too many, the lowest are omitted.
+    pub fn with_rates(self, rates: Vec<(PartitionId, u64)>) -> LoadReport {
+        LoadReport { rates: largest(rates, MAX_REPORTED_RATES), ..self }
+    }
+}
+
+/// Returns the `count` entries with the largest values above 0, sorted by partition.
+fn largest(mut entries: Vec<(PartitionId, u64)>, count: usize) -> Vec<(PartitionId, u64)> {
+    entries.retain(|(_, value)| *value > 0);
+    if entries.len() > count {
+        entries.select_nth_unstable_by_key(count, |(_, value)| std::cmp::Reverse(*value));
+        entries.truncate(count);
+    }
+    entries.sort_unstable();
+    entries
+}
+
+fn value_of(entries: &[(PartitionId, u64)], id: PartitionId) -> u64 {
+    entries.binary_search_by_key(&id, |(other, _)| *other).map_or(0, |index| entries[index].1)
 }
 
 /// The latest report of each broker, by id. A clone shares the reports.
@@ -46,8 +64,13 @@ pub(crate) struct Loads(pub BTreeMap<i32, Rc<LoadReport>>);
 impl Loads {
     /// Returns the size of the partition's replica on `broker`, or 0 if it is unknown.
     pub(super) fn replica_bytes(&self, broker: i32, id: PartitionId) -> u64 {
-        let Some(report) = self.0.get(&broker) else { return 0 };
-        report.sizes.binary_search_by_key(&id, |(other, _)| *other).map_or(0, |index| report.sizes[index].1)
+        self.0.get(&broker).map_or(0, |report| value_of(&report.sizes, id))
+    }
+
+    /// Returns the partition's produce rate in bytes per second. For a while, a former leader still reports it.
+    pub(super) fn produce_rate(&self, id: PartitionId, state: &PartitionState) -> u64 {
+        let reports = state.replicas.iter().filter_map(|broker| self.0.get(broker));
+        reports.map(|report| value_of(&report.rates, id)).fold(0, u64::saturating_add)
     }
 
     /// Returns the bytes that a new replica has to copy: the size of the leader's replica, or else of the largest.

@@ -124,7 +124,7 @@ impl View<'_> {
                         let is_compacted = config.compact && !is_internal(&topic.name);
                         max_overhead_bytes(bytes, config.segment_bytes.max(1) as u64, is_compacted)
                     }),
-                    traffic: 0,
+                    traffic: loads.produce_rate(id, state),
                     pinned: state.is_being_reassigned()
                         || is_automatic && image.operations.is_pinned(topic.id, partition),
                 });
@@ -431,9 +431,12 @@ impl View<'_> {
     }
 
     /// Returns the nodes that a rebalance would bring closer to their share.
-    pub(super) async fn skew(&self, is_automatic: bool) -> Vec<Skew> {
-        let Input { cluster, options, .. } = self.input(&Goal::Rebalance, is_automatic).await;
-        balancer::skew_yielding(&cluster, options, async || self.pause().await).await
+    pub(super) async fn skew(&self, is_automatic: bool) -> Vec<DescribedSkew> {
+        let Input { cluster, ids, options } = self.input(&Goal::Rebalance, is_automatic).await;
+        let found = balancer::skew_yielding(&cluster, options, async || self.pause().await).await;
+        let describe =
+            |it: &Skew| DescribedSkew { kind: it.kind, sentence: describe_skew(it, |at| self.name(ids[at])) };
+        found.iter().map(describe).collect()
     }
 
     /// Describes the load of each node, and whether a rebalance would help.
@@ -444,7 +447,7 @@ impl View<'_> {
             nodes: self.node_loads().await,
             decommissioned: operations.modes.keys().copied().filter(|id| operations.is_decommissioned(*id)).collect(),
             is_skewed: !skew.is_empty(),
-            findings: skew.iter().map(describe_skew).collect(),
+            findings: skew.iter().map(|it| it.sentence.clone()).collect(),
             is_automatic,
             paused: if is_automatic { automatic::reason_not_to_start(self, &skew).await } else { None },
             running: operations.running().map(|operation| operation.id).collect(),
@@ -452,9 +455,24 @@ impl View<'_> {
     }
 }
 
-/// Returns a sentence on a skewed node.
-pub(super) fn describe_skew(&Skew { broker, kind, actual, share }: &Skew) -> String {
+/// The skew of one node.
+pub(super) struct DescribedSkew {
+    pub kind: SkewKind,
+    pub sentence: String,
+}
+
+/// Returns a sentence on a skewed node. `name` turns a partition's index into a name such as `orders-3`.
+fn describe_skew(&Skew { broker, kind, actual, share }: &Skew, name: impl Fn(usize) -> String) -> String {
     match kind {
+        SkewKind::HotLeaders { partitions, successor } => {
+            let [moved, kept] = partitions.map(name);
+            format!(
+                "Node {broker} leads the busy partitions {kept} ({}/s) and {moved} ({}/s) on one shard; node \
+                 {successor} has an idle shard for {moved}, and should be its preferred leader.",
+                size(share),
+                size(actual)
+            )
+        }
         SkewKind::Empty => format!("Node {broker} is empty; its share is {share} replica(s)."),
         SkewKind::Bytes => format!("Node {broker} holds {}; its share is {}.", size(actual), size(share)),
         SkewKind::Replicas => format!("Node {broker} holds {actual} replica(s); its share is {share}."),

@@ -1,5 +1,7 @@
 //! Tests that replicas are even over the shards of each broker, and that a broker keeps its slots.
 
+use std::collections::BTreeSet;
+
 use engine_metadata::metadata::operations::{Goal, OperationState};
 use engine_metadata::metadata::slots::Role;
 use engine_runtime::ids::PartitionId;
@@ -64,14 +66,20 @@ fn counts(cluster: &Cluster, is_selected: impl Fn(&str) -> bool) -> BTreeMap<(i3
     counts
 }
 
+/// Followers that stay in the classes of their leaders are only roughly even. The fullest shard may then have a quarter
+/// more than the mean, plus two.
 #[track_caller]
 fn assert_even(cluster: &Cluster, is_selected: impl Fn(&str) -> bool, max_difference: u32) {
     let all = counts(cluster, is_selected);
     assert!(!all.is_empty());
     for (group, counts) in all {
         let difference = counts.iter().max().unwrap() - counts.iter().min().unwrap();
-        let brokers = cluster.controller.image().brokers.len();
-        assert!(difference <= max_difference, "{group:?} of {brokers} brokers: {counts:?}");
+        let brokers = &cluster.controller.image().brokers;
+        let has_classes = group.1 == Role::Follower
+            && brokers.values().filter(|broker| broker.shards as usize == counts.len()).count() > 1;
+        let mean = f64::from(counts.iter().sum::<u32>()) / counts.len() as f64;
+        let is_roughly_even = has_classes && counts.iter().all(|count| f64::from(*count) <= 1.25 * mean + 2.0);
+        assert!(difference <= max_difference || is_roughly_even, "{group:?} of {} brokers: {counts:?}", brokers.len());
     }
 }
 
@@ -132,6 +140,26 @@ fn added_partitions_and_a_rebalance_keep_a_topic_even() {
         assert!(it.replicas_on(added) > 0);
         assert_even(&it.cluster, |name| name == "t", 2);
         assert_even(&it.cluster, |name| name == "other", 2);
+    }
+}
+
+#[test]
+fn a_shard_shares_partitions_with_four_shards_of_another_broker() {
+    for shards in [5, 8, 30, 64] {
+        let mut cluster = cluster_with(&[shards; 4]);
+        for (number, partitions) in [1, 7, 600, 90].into_iter().enumerate() {
+            cluster.create_one(topic(&format!("t{number}"), partitions, 3)).unwrap();
+        }
+        grow(&mut cluster, "t1", 200);
+        let mut peers: BTreeMap<_, BTreeSet<usize>> = BTreeMap::new();
+        for state in cluster.controller.image().topics.values().flat_map(|topic| &topic.partitions) {
+            let shard = |broker: i32| state.shard_on(broker, shards as usize);
+            for (from, to) in state.replicas.iter().flat_map(|from| state.replicas.iter().map(|to| (*from, *to))) {
+                peers.entry((from, shard(from), to)).or_default().insert(shard(to));
+            }
+        }
+        assert!(peers.values().all(|peers| peers.len() <= 4), "{shards} shards: {peers:?}");
+        assert_even(&cluster, |name| name == "t2", 1);
     }
 }
 

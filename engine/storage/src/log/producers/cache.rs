@@ -267,12 +267,14 @@ impl ProducerMemory {
         true
     }
 
-    /// Returns true if so many producers are pinned in memory that no new producer may open a transaction.
+    /// Returns true if so many producers are pinned in memory that new producers may be refused.
     ///
     /// An open transaction pins its producer's state, which means that it cannot be evicted. Pinned state may use only
-    /// half of the memory limit for producer state.
+    /// half of the memory limit for producer state. A pinned producer also stays protected, so a single partition
+    /// reaches its threshold a little earlier.
     pub(crate) fn is_pinned_limit_reached(&self) -> bool {
-        self.0.core.as_ref().is_some_and(|core| self.0.pinned.get() >= core.max_pinned())
+        let pinned = self.0.pinned.get();
+        self.0.core.as_ref().is_some_and(|core| pinned >= core.max_pinned().min(core.partition_threshold(pinned)))
     }
 
     /// Returns true if a producer may open a transaction, and otherwise counts the rejection. `is_known` means that the

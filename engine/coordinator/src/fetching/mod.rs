@@ -43,6 +43,9 @@ pub(crate) const FIRST_EPOCH: i32 = 0;
 /// The session epoch with which a Fetch request closes its fetch session or asks not to use one.
 pub const LAST_EPOCH: i32 = -1;
 
+/// The partitions that a Fetch request lists. An incremental request often has one, which needs no allocation.
+pub type RequestedPartitions = smallvec::SmallVec<[(PartitionKey, FetchParams); 1]>;
+
 /// The part of a Fetch request that concerns sessions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FetchSessionRequest {
@@ -56,7 +59,7 @@ pub struct FetchSessionRequest {
     pub mode: ReadMode,
     /// The partitions listed in the Fetch request. A full request lists all partitions to fetch; an incremental one
     /// lists only those that were added or changed.
-    pub requested: Vec<(PartitionKey, FetchParams)>,
+    pub requested: RequestedPartitions,
     /// The partitions to remove from the session.
     pub forgotten: Vec<PartitionKey>,
 }

@@ -208,7 +208,7 @@ impl FetchPartitions {
 
     /// Applies a full request. Afterwards the partitions are those of `requested`, all marked and in that order. A
     /// partition that is listed twice has two entries.
-    pub(super) fn replace(&mut self, requested: Vec<(PartitionKey, FetchParams)>) {
+    pub(super) fn replace(&mut self, requested: super::RequestedPartitions) {
         let first = self.subscription.next_position();
         let count = requested.len();
         // A client lists its partitions in much the same order every time.
@@ -247,7 +247,7 @@ impl FetchPartitions {
     }
 
     /// Applies an incremental request.
-    pub(super) fn update(&mut self, requested: Vec<(PartitionKey, FetchParams)>, forgotten: &[PartitionKey]) {
+    pub(super) fn update(&mut self, requested: super::RequestedPartitions, forgotten: &[PartitionKey]) {
         for (key, params) in requested {
             match self.subscription.slot_of(&key) {
                 Some(slot) => {

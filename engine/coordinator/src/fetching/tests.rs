@@ -11,6 +11,7 @@ use wire::protocol::Uuid;
 use super::*;
 
 fn request(session_id: i32, epoch: i32, requested: Vec<(PartitionKey, FetchParams)>) -> FetchSessionRequest {
+    let requested = requested.into();
     FetchSessionRequest { session_id, epoch, by_id: true, mode: ReadMode::default(), requested, forgotten: Vec::new() }
 }
 

@@ -6,6 +6,7 @@
 //!   version) is stored and returned by [`Encoder::finish`].
 
 use bytes::{BufMut, Bytes};
+use smallvec::SmallVec;
 
 use super::decoder::MAX_STRING_BYTES;
 use super::message::Message;
@@ -60,7 +61,7 @@ pub struct Encoder {
     small: Vec<u8>,
     /// Parts of the output that are referenced instead of copied, such as record batches. Each comes with the position
     /// at which it belongs in the main output buffer, `small`.
-    spliced: Vec<(usize, Bytes)>,
+    spliced: SmallVec<[(usize, Bytes); 1]>,
     framed: bool,
     /// The quota throttle time to report to the client, in milliseconds. If a response's own `ThrottleTimeMs` is lower,
     /// this value is written instead.
@@ -73,7 +74,7 @@ impl Encoder {
     #[expect(clippy::new_without_default, reason = "neither the framed nor the unframed encoder is a natural default")]
     pub fn new() -> Self {
         let small = Vec::with_capacity(INITIAL_CAPACITY);
-        Encoder { small, spliced: Vec::new(), framed: false, throttle_time_ms: 0, error: None }
+        Encoder { small, spliced: SmallVec::new(), framed: false, throttle_time_ms: 0, error: None }
     }
 
     /// Creates an encoder for a complete frame. The int32 size prefix is filled in by `finish`.
@@ -90,7 +91,7 @@ impl Encoder {
     /// If the contents include record batches or shared arrays, which an encoder does not copy.
     pub fn append_frame(buffer: &mut Vec<u8>, write: impl FnOnce(&mut Self)) -> Result<(), EncodeError> {
         let (start, small) = (buffer.len(), std::mem::take(buffer));
-        let mut encoder = Encoder { small, spliced: Vec::new(), framed: false, throttle_time_ms: 0, error: None };
+        let mut encoder = Encoder { small, spliced: SmallVec::new(), framed: false, throttle_time_ms: 0, error: None };
         encoder.i32(0);
         write(&mut encoder);
         assert!(encoder.spliced.is_empty(), "a frame that is appended to a buffer must be contiguous");

@@ -23,7 +23,9 @@ use engine_coordinator::fetching::{
 };
 use engine_metadata::metadata::image::{LocalImage, MetadataImage};
 use engine_runtime::io::{Instant, YieldBudget};
-use engine_storage::shard::message::{PartitionId, Read, ReadFrom, ReadPart, ReadPositions, Reply, Request, Watcher};
+use engine_storage::shard::message::{
+    PartitionId, Parts, Read, ReadFrom, ReadPart, ReadPositions, Reply, Request, Watcher,
+};
 use wire::protocol::messages::fetch::{
     AbortedTransaction, EpochEndOffset, FetchRequest, FetchResponse, FetchableTopicResponse, LeaderIdAndEpoch,
     PartitionData,
@@ -95,7 +97,7 @@ pub async fn reply(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
 
     in_flight.parts.iter().for_each(|part| part.count(&broker.traffic));
     let mut leaders = LeaderHints::new(broker, context);
-    let (keys, partitions): (Vec<_>, Vec<_>) = in_flight.take_results(&mut leaders).into_iter().unzip();
+    let mut topics = in_flight.take_results(&mut leaders);
     let InFlightFetch { fetch, memory, .. } = in_flight;
     let session_id = match fetch_sessions::finish(&broker.core, &principal, fetch).await {
         None => return Err(ConnectionError::Stopping),
@@ -107,7 +109,8 @@ pub async fn reply(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
             NO_SESSION
         }
     };
-    let responses = keys.iter().zip(partitions).map(|(key, partitions)| topic_response(key, partitions)).collect();
+    let responses =
+        topics.iter_mut().map(|(key, partitions)| topic_response(key, std::mem::take(partitions))).collect();
     let response =
         FetchResponse { session_id, responses, node_endpoints: leaders.fetch_endpoints(), ..Default::default() };
     let reply = context.respond(&response)?;
@@ -140,7 +143,7 @@ fn charge_quota(context: &RequestContext, bytes: usize) -> (Duration, bool) {
 fn session_request(request: &FetchRequest<'_>, context: &RequestContext) -> FetchSessionRequest {
     let by_id = context.version >= TOPIC_ID_VERSION;
     let key = |name: &str, id: Uuid| if by_id { TopicKey::Id(id) } else { TopicKey::Name(name.into()) };
-    let mut wanted = Vec::new();
+    let mut wanted = fetch_session::RequestedPartitions::new();
     for topic in &request.topics {
         let topic_key = key(&topic.topic, topic.topic_id);
         wanted.extend(topic.partitions.iter().map(|requested| {
@@ -261,7 +264,7 @@ struct InFlightFetch<'a> {
     min_bytes: usize,
     max_bytes: usize,
     /// One element for each marked partition that has been looked up, in the order of the response.
-    parts: Vec<PartitionFetch>,
+    parts: Parts<PartitionFetch>,
     /// Memory reserved for the records that were read.
     memory: RecordMemory,
 }
@@ -299,7 +302,7 @@ impl<'a> InFlightFetch<'a> {
             image,
             min_bytes: usize::try_from(request.min_bytes).unwrap_or(0).min(max_bytes),
             max_bytes,
-            parts: Vec::new(),
+            parts: Parts::new(),
             memory: RecordMemory::new(broker.core.memory_budget()),
         };
         in_flight.look_up_marked().await;
@@ -379,7 +382,7 @@ impl<'a> InFlightFetch<'a> {
     fn offsets_by_shard(
         &self,
         select: impl Fn(PartitionId, &PartitionFetch) -> Option<i64>,
-    ) -> Vec<ShardParts<(PartitionId, i64)>> {
+    ) -> Parts<ShardParts<(PartitionId, i64)>> {
         let mut fan_out = FanOut::new(self.broker);
         for (position, part) in self.parts.iter().enumerate() {
             if let Some(selected) = part.id.ok().and_then(|id| Some((id, select(id, part)?))) {
@@ -415,7 +418,7 @@ impl<'a> InFlightFetch<'a> {
     }
 
     /// Returns the partitions that need a read, by shard. The others get their known offsets as their result.
-    fn plan_reads(&mut self) -> Vec<ShardParts<ReadFrom>> {
+    fn plan_reads(&mut self) -> Parts<ShardParts<ReadFrom>> {
         let mut fan_out = FanOut::new(self.broker);
         for (position, part) in self.parts.iter_mut().enumerate() {
             let Ok(id) = part.id else { continue };
@@ -432,7 +435,7 @@ impl<'a> InFlightFetch<'a> {
     ///
     /// Memory for the records is reserved once, and divided among the cores in proportion to the bytes requested from
     /// each. With separate reservations, one core could repeatedly get no memory and never return records.
-    async fn read(&mut self, groups: Vec<ShardParts<ReadFrom>>) -> Result<(), ConnectionError> {
+    async fn read(&mut self, groups: Parts<ShardParts<ReadFrom>>) -> Result<(), ConnectionError> {
         if groups.is_empty() {
             return Ok(());
         }
@@ -453,7 +456,7 @@ impl<'a> InFlightFetch<'a> {
             let watcher = Watcher { marks: self.fetch.partitions.subscription.marks().clone(), slots };
             (positions, self.broker.core.request(shard, Request::Fetch(read, watcher)))
         };
-        for (positions, reply) in groups.into_iter().map(send).collect::<Vec<_>>() {
+        for (positions, reply) in groups.into_iter().map(send).collect::<Parts<_>>() {
             let Some(Reply::Fetch(results, observations)) = reply.await else { return Err(ConnectionError::Stopping) };
             assert_eq!(results.len(), positions.len(), "a shard returns one result per partition");
             for ((position, result), observation) in positions.into_iter().zip(results).zip(observations) {
@@ -591,8 +594,8 @@ impl<'a> InFlightFetch<'a> {
     }
 
     /// Records the results in the subscription, and returns those that the response includes, by topic.
-    fn take_results(&mut self, leaders: &mut LeaderHints<'_>) -> Vec<(TopicKey, Vec<PartitionData<'static>>)> {
-        let mut topics: Vec<(TopicKey, Vec<_>)> = Vec::new();
+    fn take_results(&mut self, leaders: &mut LeaderHints<'_>) -> Parts<(TopicKey, Vec<PartitionData<'static>>)> {
+        let mut topics: Parts<(TopicKey, Vec<_>)> = Parts::new();
         for part in self.parts.iter_mut().filter(|part| part.has_result) {
             if !self.fetch.record_result(part.slot, &part.summary()) {
                 continue;

@@ -11,7 +11,7 @@ use std::task::Poll;
 use engine_coordinator::fetching::watch::Marks;
 use engine_runtime::io::Instant;
 use engine_runtime::memory::{Class, MemoryBudget, Reservation};
-use engine_storage::shard::message::{PartitionId, ReadPositions, Request};
+use engine_storage::shard::message::{PartitionId, Parts, ReadPositions, Request};
 use futures_lite::future;
 
 use super::route::ShardParts;
@@ -24,7 +24,7 @@ pub async fn wait_for_change(
     broker: &Broker,
     marks: &Marks,
     min_bytes: usize,
-    loads: Vec<ShardParts<(PartitionId, i64)>>,
+    loads: Parts<ShardParts<(PartitionId, i64)>>,
     deadline: Instant,
 ) {
     let send = |group: ShardParts<_>| broker.core.wait(group.shard, Request::AwaitLoads(group.parts, deadline));

@@ -64,6 +64,9 @@ pub(super) struct Link {
     /// Notified when the current connection must end, or the wait for the next one.
     pub retargeted: Notify,
     is_up: Cell<bool>,
+    /// True if records or a request have had to wait since the link was last up.
+    is_awaited: Cell<bool>,
+    awaited: Notify,
     pub outbox: Outbox,
     /// A lock that sending tasks hold while they wait for space in this connection's send queue, so that they get space
     /// in arrival order.
@@ -111,6 +114,8 @@ impl Link {
             target: RefCell::new(Some(target)),
             retargeted: Notify::default(),
             is_up: Cell::new(false),
+            is_awaited: Cell::new(false),
+            awaited: Notify::default(),
             outbox: Outbox::default(),
             senders: FifoLock::default(),
             stats,
@@ -146,6 +151,18 @@ impl Link {
     pub(super) fn mark_up(&self) {
         assert!(!self.is_up.get(), "a link must have at most one connection");
         self.is_up.set(true);
+        self.is_awaited.set(false);
+    }
+
+    fn mark_awaited(&self) {
+        if !self.is_up.get() && !self.is_awaited.replace(true) {
+            self.awaited.notify();
+        }
+    }
+
+    /// Waits until records or a request need the link while it is down.
+    pub(super) async fn wait_until_awaited(&self) {
+        self.awaited.wait_until(|| self.is_awaited.get().then_some(())).await;
     }
 
     /// Returns true if the link was connected until now.
@@ -155,6 +172,7 @@ impl Link {
 
     /// Registers an inter-broker request whose reply goes to `reply_to`. Returns the request's correlation id.
     pub(super) fn begin_request(&self, reply_to: local::Sender<Reply>) -> u64 {
+        self.mark_awaited();
         self.last_correlation_id.update(|number| number + 1);
         self.in_flight.borrow_mut().insert(self.last_correlation_id.get(), reply_to);
         self.last_correlation_id.get()
@@ -197,12 +215,10 @@ impl Link {
         self.outbox.wait_until_below(bytes).await;
     }
 
-    /// Marks a partition as having data to send to the follower. Does nothing while disconnected, because every
-    /// partition is checked on reconnect anyway.
+    /// Marks a partition as having data to send to the follower. While disconnected, it only hastens the reconnection,
+    /// after which every partition is checked anyway.
     pub(super) fn schedule_send(&self, id: PartitionId) {
-        if self.is_up.get() {
-            self.due.push(id);
-        }
+        if self.is_up.get() { self.due.push(id) } else { self.mark_awaited() }
     }
 }
 

@@ -9,6 +9,7 @@
 
 mod config;
 pub(super) mod dependencies;
+mod dialer;
 mod disk_watcher;
 mod follower;
 mod incoming;
@@ -19,16 +20,19 @@ mod liveness;
 mod local;
 pub(super) mod log_reset;
 mod outgoing;
+mod receive_window;
 pub(super) mod repairs;
 mod roles;
 mod rpc;
 pub(super) mod throttles;
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use config::ReplicationConfig;
 use dependencies::Dependencies;
+pub use dialer::Dialer;
 use disk_watcher::DiskWatcher;
 use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::partitions::{IsrChange, PartitionState};
@@ -62,6 +66,8 @@ pub struct ReplicationStart {
     pub own: Sender,
     /// Authenticates the connections to other brokers.
     pub trust: Trust,
+    /// Shared by all shards of the node.
+    pub dialer: Arc<Dialer>,
     /// Detects the disks that have stopped completing writes.
     pub hung_disks: HungDisks,
 }
@@ -89,7 +95,7 @@ impl Replication {
     ) -> Replication {
         let config = ReplicationConfig::new(start.own, &dependencies.context.settings);
         let lease = Rc::new(LeaseState::new(&dependencies.context.io, config.timing.lease));
-        let links = Rc::new(LinkTable::default());
+        let links = Rc::new(LinkTable::new(start.dialer));
         let liveness = Rc::new(Liveness::new(dependencies, config.timing, &lease, &links));
         let replicas = Rc::new(LocalReplicas::new(dependencies, config, &links));
         let isr = Rc::new(IsrMonitor::new(dependencies, config.timeouts, &lease, &replicas));

@@ -5,10 +5,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 
-use engine_runtime::io::local::FifoLock;
 use engine_runtime::io::{Class, Stream, YieldBudget};
 use engine_runtime::limits::MAX_REPLICATION_MEMORY_WAIT;
-use engine_runtime::link::connection::{MAX_FRAME_BYTES, Route, ShardPeer, ShutdownOnDrop};
+use engine_runtime::link::connection::{MAX_FRAME_BYTES, ShardPeer, ShutdownOnDrop};
 use engine_runtime::link::frame::Sender;
 use engine_runtime::link::reader::FrameReader;
 use engine_runtime::memory::{self, Permit, Reservation};
@@ -19,6 +18,7 @@ use super::dependencies::Dependencies;
 use super::follower::LogReceiver;
 use super::link_table::LinkTable;
 use super::liveness::Liveness;
+use super::receive_window::ReceiveWindow;
 use super::rpc::{Frame, RpcResponse, wrong_direction};
 use crate::replication::message::Message;
 use crate::shard::context::ShardContext;
@@ -28,10 +28,10 @@ use crate::shard::upcalls::{RequestRouter, Upcall};
 /// Maximum bytes of responses that a follower may have waiting to be sent to its leader. At the limit, the follower
 /// applies backpressure: it stops reading the batches that the leader pushes, and queues no more keep-alives.
 const MAX_UNSENT_RESPONSE_BYTES: usize = 1 << 20;
-/// The size from which a frame waits for one of the [`RECEIVE_LANES`].
+/// The size from which a frame waits for the [`ReceiveWindow`] of its broker.
 const MIN_LIMITED_FRAME_BYTES: usize = 16 << 10;
-/// The number of larger frames that a shard holds at a time from one broker, however many links that broker has to it.
-const RECEIVE_LANES: usize = 2;
+/// The largest size of that window, however many links the broker has to the shard.
+const MAX_WINDOW_BYTES: usize = 8 << 20;
 
 /// Reads the frames of the incoming links, limits their memory, and sends the responses.
 pub(super) struct LinkServer {
@@ -41,8 +41,8 @@ pub(super) struct LinkServer {
     links: Rc<LinkTable>,
     liveness: Rc<Liveness>,
     receiver: LogReceiver,
-    /// The locks that limit the frames which this shard receives at a time, by broker id and lane.
-    receive_lanes: RefCell<BTreeMap<(i32, usize), Rc<FifoLock>>>,
+    /// By broker id.
+    windows: RefCell<BTreeMap<i32, Rc<ReceiveWindow>>>,
 }
 
 impl LinkServer {
@@ -60,7 +60,7 @@ impl LinkServer {
             links: links.clone(),
             liveness: liveness.clone(),
             receiver,
-            receive_lanes: RefCell::default(),
+            windows: RefCell::default(),
         }
     }
 
@@ -79,11 +79,6 @@ impl LinkServer {
             self.liveness.on_connection_lost(incarnation_of(from));
         }
         self.links.remove_incoming(&leader_link);
-    }
-
-    /// Returns the lock that the link from `route.from` of `broker` holds while it has a large frame.
-    fn receive_lane(&self, broker: i32, route: Route) -> Rc<FifoLock> {
-        self.receive_lanes.borrow_mut().entry((broker, route.from as usize % RECEIVE_LANES)).or_default().clone()
     }
 
     /// Sends this follower's queued responses and periodic keep-alives to the leader.
@@ -156,7 +151,8 @@ impl LinkServer {
         let yield_budget = YieldBudget::new(&self.context.io);
         let max_bytes = |from: Sender| (from == leader_link.from).then_some(MAX_FRAME_BYTES);
         let mut reader = FrameReader::new(&self.context.io, stream);
-        let lane = self.receive_lane(leader_link.broker(), leader_link.route);
+        let window = self.windows.borrow_mut().entry(leader_link.broker()).or_default().clone();
+        let window_bytes = self.context.memory_budget.oversized_bytes().min(MAX_WINDOW_BYTES);
         // An oversized frame waits for a permit instead.
         let limited_bytes = MIN_LIMITED_FRAME_BYTES..=self.context.memory_budget.oversized_bytes();
         loop {
@@ -165,7 +161,10 @@ impl LinkServer {
             if header.body_bytes == 0 {
                 continue;
             }
-            let _turn = if limited_bytes.contains(&header.body_bytes) { Some(lane.lock().await) } else { None };
+            let _admission = match limited_bytes.contains(&header.body_bytes) {
+                true => Some(window.admit(header.body_bytes, window_bytes).await),
+                false => None,
+            };
             let _memory = self.reserve_frame(leader_link.broker(), header.body_bytes).await?;
             match reader.read_message(&header).await? {
                 Frame::Replication(Message::Appends(appends)) => {

@@ -5,9 +5,11 @@
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use engine_metadata::metadata::MetadataImage;
 
+use super::dialer::Dialer;
 use crate::log::PartitionId;
 use crate::replication::BrokerIncarnation;
 use crate::replication::message::AppendResponse;
@@ -21,9 +23,14 @@ const MIN_SEND_BYTES: usize = 32 << 10;
 pub(super) struct LinkTable {
     outgoing: RefCell<BTreeMap<(i32, usize), Rc<Link>>>,
     incoming: RefCell<BTreeMap<(i32, usize), Rc<LeaderLink>>>,
+    pub dialer: Arc<Dialer>,
 }
 
 impl LinkTable {
+    pub(super) fn new(dialer: Arc<Dialer>) -> LinkTable {
+        LinkTable { dialer, ..LinkTable::default() }
+    }
+
     pub(super) fn outgoing(&self, broker: i32, shard: usize) -> Option<Rc<Link>> {
         self.outgoing.borrow().get(&(broker, shard)).cloned()
     }
@@ -46,6 +53,9 @@ impl LinkTable {
         self.outgoing.borrow_mut().retain(|(broker, shard), link| {
             let target = image.brokers.get(broker).and_then(|broker| Target::of(broker, *shard));
             let has_target = target.is_some();
+            if let Some(target) = target.as_ref().filter(|new| Some(*new) != link.target().as_ref()) {
+                self.dialer.on_registration(*broker, target.incarnation);
+            }
             link.retarget(target, image.is_fenced(*broker));
             has_target
         });
@@ -62,6 +72,7 @@ impl LinkTable {
 
     /// Adds an accepted connection, and closes the previous one from the same shard.
     pub(super) fn add_incoming(&self, link: &Rc<LeaderLink>) {
+        self.dialer.on_contact(link.broker());
         if let Some(older) = self.incoming.borrow_mut().insert((link.broker(), link.route.from as usize), link.clone())
         {
             older.close();
@@ -93,8 +104,6 @@ impl LinkTable {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
     use engine_runtime::link::connection::Route;
     use engine_runtime::link::frame::Sender;
 

@@ -1,5 +1,6 @@
 //! The connections that this shard opens, to send appends and inter-broker requests.
 
+use std::cell::Cell;
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,6 +17,7 @@ use wire::protocol::Uuid;
 
 use super::config::ReplicationConfig;
 use super::dependencies::Dependencies;
+use super::dialer::{Priority, Turn};
 use super::leader::LogSender;
 use super::link_table::LinkTable;
 use super::liveness::Liveness;
@@ -33,8 +35,6 @@ use crate::shard::storage::LogStore;
 /// How long a live broker must be unreachable before a warning is logged. The warning repeats every `WARNING_INTERVAL`.
 const UNREACHABLE_WARNING_DELAY: Duration = Duration::from_secs(10);
 const WARNING_INTERVAL: Duration = Duration::from_mins(1);
-/// The delay between attempts to connect to a broker that is fenced.
-const FENCED_RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 /// Creates the outgoing links, and keeps each connected with a task of its own.
 pub(super) struct LinkConnector {
@@ -121,7 +121,7 @@ impl LinkConnector {
                 link.retargeted.notified_since(seen).await;
                 Ok(())
             };
-            let ended = or(retargeted(), self.run_connection(&link, &target)).await;
+            let ended = or(retargeted(), self.dial(&link, &target)).await;
             tracing::debug!(broker = link.broker, shard = link.shard, ?ended, "outgoing replication connection closed");
             let peer = BrokerIncarnation { broker: link.broker, incarnation: target.incarnation };
             if link.mark_down() {
@@ -144,19 +144,54 @@ impl LinkConnector {
             }
             link.outbox.clear();
             link.fail_requests();
-            // A node can have thousands of links to a broker that is down. Its next registration ends this wait.
-            let is_down = || self.context.image().is_fenced(link.broker);
-            let delay = async {
-                self.context.io.sleep_until(began + RECONNECT_DELAY).await;
-                while is_down() && self.context.io.now() < began + FENCED_RECONNECT_DELAY {
-                    self.context.io.sleep(RECONNECT_DELAY).await;
-                }
-            };
-            or(async { drop(retargeted().await) }, delay).await;
+            or(async { drop(retargeted().await) }, self.context.io.sleep_until(began + RECONNECT_DELAY)).await;
         }
     }
 
-    async fn run_connection(&self, link: &Link, target: &Target) -> io::Result<()> {
+    /// Waits for the link's turn, connects, and serves the connection until it fails.
+    async fn dial(&self, link: &Link, target: &Target) -> io::Result<()> {
+        let turn = self.wait_for_turn(link).await;
+        let has_response = Cell::new(false);
+        let ended = self.run_connection(link, target, turn, &has_response).await;
+        if !has_response.get() {
+            self.links.dialer.on_failure(link.broker, self.context.io.now());
+        }
+        ended
+    }
+
+    /// Waits until the link may connect. While the broker is unreachable, the link's requests fail in the meantime, so
+    /// that their callers can retry elsewhere.
+    async fn wait_for_turn(&self, link: &Link) -> Turn<'_> {
+        let io = &self.context.io;
+        let dialer = &self.links.dialer;
+        let awaited = async {
+            link.wait_until_awaited().await;
+            None
+        };
+        if let Some(turn) =
+            or(awaited, async { Some(dialer.wait_for_turn(io, link.broker, Priority::Idle).await) }).await
+        {
+            return turn;
+        }
+        let fail_requests = async {
+            loop {
+                io.sleep(RECONNECT_DELAY).await;
+                if dialer.is_unreachable(link.broker) {
+                    link.outbox.clear();
+                    link.fail_requests();
+                }
+            }
+        };
+        or(dialer.wait_for_turn(io, link.broker, Priority::Awaited), fail_requests).await
+    }
+
+    async fn run_connection(
+        &self,
+        link: &Link,
+        target: &Target,
+        turn: Turn<'_>,
+        has_response: &Cell<bool>,
+    ) -> io::Result<()> {
         let own = self.config.greeting(&self.context);
         let route = Route {
             from: self.context.number as u32,
@@ -166,21 +201,31 @@ impl LinkConnector {
         };
         let opening = Preamble { to: link.broker, channel: Channel::Shards(route) };
         let (stream, peer) = connection::open(&self.context.io, &self.trust, &target.address, own, opening).await?;
+        drop(turn);
         link.outbox.set_version(own.negotiate(&peer)?);
         let send = async {
             link.mark_up();
             self.sender.send_to_followers(link).await
         };
-        let read = self.read_responses(link, &stream.0, target.incarnation);
+        let read = self.read_responses(link, &stream.0, target.incarnation, has_response);
         or(read, or(send, link.outbox.write_to(&self.context.io, &stream.0, || own))).await
     }
 
-    async fn read_responses(&self, link: &Link, stream: &Stream, incarnation: Uuid) -> io::Result<()> {
+    async fn read_responses(
+        &self,
+        link: &Link,
+        stream: &Stream,
+        incarnation: Uuid,
+        has_response: &Cell<bool>,
+    ) -> io::Result<()> {
         let yield_budget = YieldBudget::new(&self.context.io);
         let max_bytes = |from: Sender| (from.incarnation == incarnation).then_some(MAX_FRAME_BYTES);
         let mut reader = FrameReader::new(&self.context.io, stream);
         loop {
             let (from, frame, _) = reader.read(max_bytes).await?;
+            if !has_response.replace(true) {
+                self.links.dialer.on_contact(link.broker);
+            }
             match frame {
                 Frame::Replication(Message::Responses(responses)) => {
                     yield_budget

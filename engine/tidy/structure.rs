@@ -537,7 +537,7 @@ fn no_test_is_in_a_target_that_is_not_tested() {
 
 /// Paths that may use standard library sockets and threads: the `Io` backend, the helper threads, and the admin client
 /// with its connections for the HTTP API. None of the last two runs on a core.
-const MAY_BYPASS_IO: [&str; 14] = [
+const MAY_BYPASS_IO: [&str; 15] = [
     "server/src/cli/interrupt.rs",
     "server/src/registry/workers/child.rs",
     "server/src/runtime.rs",
@@ -549,6 +549,7 @@ const MAY_BYPASS_IO: [&str; 14] = [
     "engine/runtime/src/io/linux",
     "engine/runtime/src/io/system.rs",
     "server/broker/src/logging.rs",
+    "server/src/host/probes.rs",
     "server/src/supervisor.rs",
     "server/src/http/server.rs",
     "server/src/http/api/advertised.rs",

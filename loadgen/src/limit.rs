@@ -40,6 +40,9 @@ pub(crate) fn find(measured: &Measurements, has_producers: bool) -> Limit {
     let overview = overview(measured);
     if let Some(rate) = measured.offered_records_per_s.filter(|_| measured.keeps_up()) {
         let evidence = format!("The cluster kept up with {} records/s. {overview}", count(rate));
+        if let Some(disk) = measured.cluster.as_ref().and_then(disk_at_iops_limit) {
+            return limit(Resource::OfferedRate, format!("{evidence} {}", disk.evidence), &disk.next);
+        }
         return limit(Resource::OfferedRate, evidence, "Find the maximum with `loadgen sweep`, or raise --rate.");
     }
     let cluster = measured.cluster.as_ref();
@@ -51,6 +54,7 @@ pub(crate) fn find(measured: &Measurements, has_producers: bool) -> Limit {
     let cores = saturated_cores(&cpus).filter(|_| !measured.loadgen_saturated || cpus[0].0 >= measured.loadgen_busy);
     let saturated = cores
         .or_else(|| saturated_loadgen(measured))
+        .or_else(|| disk_at_iops_limit(cluster?))
         .or_else(|| saturated_disk(cluster?))
         .or_else(|| saturated_link(measured));
     if let Some(found) = saturated {
@@ -79,7 +83,7 @@ fn overview(measured: &Measurements) -> String {
     format!("Busy: {}.", parts.join(", "))
 }
 
-/// Returns the load of each CPU that runs a shard, with its busiest core. The busiest CPU is first.
+/// Returns the load of each CPU that runs a shard or a network core, with its busiest core. The busiest CPU is first.
 fn busy_cpus(cluster: &ClusterLoad) -> Vec<(f64, &CoreLoad)> {
     let mut by_cpu = BTreeMap::<_, Vec<_>>::new();
     for (index, core) in cluster.cores.iter().enumerate() {
@@ -87,7 +91,7 @@ fn busy_cpus(cluster: &ClusterLoad) -> Vec<(f64, &CoreLoad)> {
     }
     let load = |cores: Vec<_>| {
         let own: f64 = cores.iter().map(|core: &&CoreLoad| core.busy).sum();
-        let shards = cores.into_iter().filter(|core| core.shard.is_some());
+        let shards = cores.into_iter().filter(|core| core.shard.or(core.network_core).is_some());
         let busiest = shards.max_by(|a, b| a.busy.total_cmp(&b.busy))?;
         let whole = busiest.cpu_busy.filter(|_| own >= MAIN_USER_OF_CPU && !cluster.shares_cpus);
         Some((own.max(whole.unwrap_or(0.0)).min(1.0), busiest))
@@ -130,6 +134,20 @@ fn saturated_loadgen(measured: &Measurements) -> Option<Limit> {
     let evidence = format!("Its threads ran or waited for a CPU {} of the time.", percent(measured.loadgen_busy));
     let next = "Give loadgen more idle CPUs with --cores, or run it on several machines with --start-at.";
     measured.loadgen_saturated.then(|| limit(Resource::Loadgen, evidence, next))
+}
+
+fn disk_at_iops_limit(cluster: &ClusterLoad) -> Option<Limit> {
+    let (disk, iops) = cluster.disks.iter().find_map(|disk| Some((disk, disk.iops_limit?)))?;
+    let evidence = format!(
+        "The disk of {} on broker {} was at its IOPS limit of {} writes/s, so a durable write took {} ms.",
+        disk.path,
+        disk.broker,
+        count(iops),
+        number(disk.write_ms)
+    );
+    let journal_iops = ((iops / 200.0).round() * 100.0).max(100.0);
+    let next = format!("Restart the broker with the flags that `corelog tune --journal-iops {journal_iops}` prints.");
+    Some(limit(Resource::Disk, evidence, &next))
 }
 
 fn saturated_disk(cluster: &ClusterLoad) -> Option<Limit> {
@@ -227,9 +245,12 @@ pub(crate) fn idle_shards(measured: &Measurements) -> Option<String> {
         let mean = shards.iter().map(|core| traffic(core)).sum::<f64>() / shards.len() as f64;
         shards.iter().filter(|core| traffic(core) < mean * IDLE_SHARE).count()
     };
+    // Network cores take the connections in place of the shards.
+    let has_network_cores = measured.cluster.as_ref()?.cores.iter().any(|core| core.network_core.is_some());
+    let without_requests = if has_network_cores { 0 } else { idle(|core| core.received_mb_per_s) };
     let causes = [
         (idle(|core| core.appended_mb_per_s), "stored almost no records; use more partitions"),
-        (idle(|core| core.received_mb_per_s), "received almost no requests; use more producers"),
+        (without_requests, "received almost no requests; use more producers"),
     ];
     let (idle, cause) = causes.into_iter().find(|(idle, _)| *idle > 0)?;
     Some(format!("{idle} of {} shards {cause}", shards.len()))
@@ -246,6 +267,7 @@ mod tests {
             broker: 1,
             host: [10, 0, 0, 1].into(),
             shard: Some(index),
+            network_core: None,
             cpu: Some(index),
             busy,
             cpu_busy: None,

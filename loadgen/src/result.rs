@@ -191,8 +191,10 @@ impl ClusterLoad {
 pub(crate) struct CoreLoad {
     pub(crate) broker: i32,
     pub(crate) host: IpAddr,
-    /// `None` for the metadata core.
+    /// The core's index, if it is a shard.
     pub(crate) shard: Option<usize>,
+    /// The core's index, if it is a network core.
+    pub(crate) network_core: Option<usize>,
     pub(crate) cpu: Option<usize>,
     /// Without busy-polling.
     pub(crate) busy: f64,
@@ -207,7 +209,11 @@ pub(crate) struct CoreLoad {
 
 impl CoreLoad {
     pub(crate) fn name(&self) -> String {
-        let role = self.shard.map_or("metadata".to_owned(), |shard| format!("shard {shard}"));
+        let role = match (self.shard, self.network_core) {
+            (Some(shard), _) => format!("shard {shard}"),
+            (None, Some(core)) => format!("network core {core}"),
+            (None, None) => "metadata".to_owned(),
+        };
         let cpu = self.cpu.map(|cpu| format!(" on CPU {cpu}")).unwrap_or_default();
         format!("broker {} {role}{cpu}", self.broker)
     }
@@ -227,6 +233,8 @@ pub(crate) struct DiskLoad {
     pub(crate) write_bytes: f64,
     /// The time of the writes, divided by their time on an idle disk.
     pub(crate) slowdown: f64,
+    /// The writes per second, if the broker has found the disk at its IOPS limit.
+    pub(crate) iops_limit: Option<f64>,
     pub(crate) busy_percent: Vec<Option<u8>>,
 }
 

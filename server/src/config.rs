@@ -129,6 +129,10 @@ pub struct Serve {
     /// the NUMA node of the NIC and the disks
     #[arg(long, value_name = "N", conflicts_with = "cores", help_heading = "CPUs and memory")]
     shards: Option<NonZeroUsize>,
+    /// CPUs among --cores that only serve connections and own no partitions, or none. Fewer shards need fewer disk
+    /// writes [default: none, but see --journal-iops]
+    #[arg(long, value_name = "LIST|none", conflicts_with = "shards", help_heading = "CPUs and memory")]
+    network_cores: Option<String>,
     /// CPU to run the cluster metadata thread on. By default, the thread gets a dedicated CPU if there are at least
     /// four CPUs, and a dedicated physical core if there are at least eight physical cores [default: the last CPU]
     #[arg(long, value_name = "LIST", help_heading = "CPUs and memory")]
@@ -228,7 +232,8 @@ pub struct Serve {
     #[arg(long, value_name = "auto|off|SIZE", help_heading = "I/O")]
     journal_bypass: Option<String>,
     /// Maximum number of journal writes under 64 KiB per second and directory, for volumes with an IOPS limit. Requests
-    /// wait longer, and more of them share a write [default: no limit]
+    /// wait longer, and more of them share a write. A new node then gets one shard for every 500 of them, at least two,
+    /// and network cores on its other CPUs [default: no limit]
     #[arg(long, value_name = "N", help_heading = "I/O")]
     journal_iops: Option<NonZeroU32>,
     /// Send large plaintext fetch responses and replication traffic without copying them into the kernel. Needs
@@ -313,6 +318,8 @@ pub struct Settings {
     pub cores: Option<Vec<usize>>,
     /// The number of shards (`--shards`). Never set together with `cores`.
     pub shards: Option<NonZeroUsize>,
+    /// The CPUs that only serve connections (`--network-cores`), perhaps none; `None` for the default.
+    pub network_cores: Option<Vec<usize>>,
     /// CPUs for the thread that runs the controller and takes part in the metadata quorum (`--metadata-cores`); `None`
     /// for the default.
     pub metadata_cores: Option<Vec<usize>>,
@@ -603,6 +610,18 @@ impl Serve {
             node_id: self.node_id.unwrap_or(1),
             cores: cores("cores", &self.cores)?,
             shards: self.shards,
+            network_cores: match self.network_cores.as_deref() {
+                Some("none" | "") => Some(Vec::new()),
+                Some(_) if self.shards.is_some() => {
+                    return Err("Both shards and network-cores are set; list all CPUs with --cores instead.".to_owned());
+                }
+                Some(_) if !is_broker => {
+                    return Err(
+                        "A node without the broker role has no network cores; remove --network-cores.".to_owned()
+                    );
+                }
+                _ => cores("network-cores", &self.network_cores)?,
+            },
             metadata_cores: cores("metadata-cores", &self.metadata_cores)?,
             memory: self.memory.as_deref().map(parse_memory).transpose()?,
             journal_bytes: self.journal.as_deref().map(parse_journal).transpose()?,
@@ -834,6 +853,7 @@ impl Serve {
             }
             settings => (self.cores, self.shards) = settings,
         }
+        fill(&mut self.network_cores, take("network-cores"));
         fill(&mut self.metadata_cores, take("metadata-cores"));
         fill(&mut self.memory, take("memory"));
         fill(&mut self.journal, take("journal"));

@@ -1,5 +1,5 @@
-//! Assigns CPU cores to the shards (the threads that serve partitions and clients) and to the metadata thread. This
-//! module only plans; it starts no threads.
+//! Assigns CPU cores to the shards (the threads that serve partitions and clients), to the network cores (which serve
+//! only clients) and to the metadata thread. This module only plans; it starts no threads.
 //!
 //! Invariant: every assigned CPU is online and in the process's cpuset. Two shards share a CPU only if `--cores` repeats
 //! it.
@@ -19,9 +19,11 @@ pub struct Topology {
 /// The assignment of a node's threads to CPU cores.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CorePlan {
-    /// The CPU core of each shard (a thread that serves partitions and clients), indexed by shard. Empty only on a
-    /// dedicated controller.
-    pub shards: Vec<usize>,
+    /// The CPU of each thread that serves clients: first the shards, then the network cores. Empty only on a dedicated
+    /// controller.
+    pub serving: Vec<usize>,
+    /// The number of network cores. A broker has at least one shard besides.
+    pub network_cores: usize,
     /// The CPU core of the thread that manages the cluster metadata. A thread that serves partitions may run on the
     /// same core.
     pub metadata: usize,
@@ -73,21 +75,73 @@ impl CorePlan {
                 shards.retain(|cpu| permitted[cpu] != permitted[&metadata]);
             }
         }
-        Ok(CorePlan { shards, metadata })
+        Ok(CorePlan { serving: shards, network_cores: 0, metadata })
+    }
+
+    /// Returns the CPU of each shard.
+    pub fn shards(&self) -> &[usize] {
+        &self.serving[..self.serving.len() - self.network_cores]
+    }
+
+    /// Returns the CPU of each network core.
+    pub fn network(&self) -> &[usize] {
+        &self.serving[self.shards().len()..]
+    }
+
+    /// Makes network cores of the threads on `cpus` (`--network-cores`). A CPU that is listed once takes one thread.
+    ///
+    /// # Errors
+    /// If a CPU has no such thread, or no shard would remain.
+    pub fn set_network_cpus(&mut self, cpus: &[usize]) -> Result<(), String> {
+        let mut shards = self.serving.clone();
+        for cpu in cpus {
+            let Some(position) = shards.iter().rposition(|other| other == cpu) else {
+                let problem = match self.serving.contains(cpu) {
+                    true => "more often than --cores does",
+                    false if *cpu == self.metadata => "which is for the metadata thread",
+                    false => "which the broker does not use",
+                };
+                return Err(format!(
+                    "--network-cores lists CPU {cpu}, {problem}. Choose among the {} that serve clients, or add it to \
+                     --cores.",
+                    Cpus(&self.serving)
+                ));
+            };
+            shards.remove(position);
+        }
+        if shards.is_empty() {
+            return Err(format!(
+                "--network-cores {} leaves no shard to own the partitions. Remove a CPU from it, or add one to --cores.",
+                CoreList(cpus)
+            ));
+        }
+        self.serving = [&shards, cpus].concat();
+        self.network_cores = cpus.len();
+        Ok(())
+    }
+
+    /// Keeps at most `shards` shards, at least 1, and makes network cores of the others. The shards get separate
+    /// physical cores as far as possible.
+    pub fn limit_shards(&mut self, topology: &Topology, shards: usize) {
+        self.network_cores = self.serving.len().saturating_sub(shards);
+        if self.network_cores > 0 {
+            self.serving.sort_by_key(|cpu| (*cpu == self.metadata, topology.permitted.get(cpu) != Some(cpu)));
+            self.serving[shards..].sort_unstable();
+        }
     }
 
     /// Returns the CPUs for all other threads, such as logging and metrics: the inherited CPUs and the metadata CPU,
     /// without those of the shards. If none remains, returns the inherited CPUs.
     pub fn helper_cpus(&self, topology: &Topology) -> Vec<usize> {
         let cpus = topology.inherited.iter().copied().chain([self.metadata]);
-        let spare: BTreeSet<usize> = cpus.filter(|cpu| !self.shards.contains(cpu)).collect();
+        let spare: BTreeSet<usize> = cpus.filter(|cpu| !self.serving.contains(cpu)).collect();
         if spare.is_empty() { topology.inherited.clone() } else { Vec::from_iter(spare) }
     }
 
     /// Returns a warning with its remedy if several shards run on one CPU.
     pub fn describe_shared_cpus(&self) -> Option<String> {
         let mut seen = BTreeSet::new();
-        let shared = Vec::from_iter(BTreeSet::from_iter(self.shards.iter().copied().filter(|cpu| !seen.insert(*cpu))));
+        let shared = Vec::from_iter(BTreeSet::from_iter(self.serving.iter().copied().filter(|cpu| !seen.insert(*cpu))));
         (!shared.is_empty())
             .then(|| format!("several shards share {}, which is slower; list each CPU once in --cores", Cpus(&shared)))
     }
@@ -96,43 +150,59 @@ impl CorePlan {
     /// metadata thread is idle on purpose, and does not count.
     pub fn describe_unused_cpus(&self, topology: &Topology) -> Option<String> {
         let is_used = |cpu: &&usize| {
-            self.shards.contains(cpu)
+            self.serving.contains(cpu)
                 || **cpu == self.metadata
                 || !self.metadata_shares_core() && topology.permitted.get(cpu) == topology.permitted.get(&self.metadata)
         };
         let unused = topology.inherited.iter().filter(|cpu| !is_used(cpu)).count();
-        (unused > 0 && !self.shards.is_empty()).then(|| format!("{unused} of {} CPUs unused", topology.inherited.len()))
+        (unused > 0 && !self.serving.is_empty())
+            .then(|| format!("{unused} of {} CPUs unused", topology.inherited.len()))
     }
 
     /// Returns the broker flags that select this plan.
     pub fn flags(&self) -> String {
-        match self.shards.is_empty() {
+        match self.serving.is_empty() {
             true => format!("--metadata-cores {}", self.metadata),
-            false => format!("--cores {} --metadata-cores {}", CoreList(&self.shards), self.metadata),
+            false if self.network_cores > 0 => format!(
+                "--cores {} --network-cores {} --metadata-cores {}",
+                CoreList(&self.serving),
+                CoreList(self.network()),
+                self.metadata
+            ),
+            false => format!("--cores {} --metadata-cores {}", CoreList(&self.serving), self.metadata),
         }
     }
 
     /// Returns true if the metadata thread shares its CPU core with a thread that serves partitions.
     pub fn metadata_shares_core(&self) -> bool {
-        self.shards.contains(&self.metadata)
+        self.serving.contains(&self.metadata)
     }
 
-    /// Returns the CPU core number of every thread: first the threads that serve partitions, in order, then the thread
-    /// that manages the cluster metadata.
+    /// Returns the CPU core number of every thread: first the shards, then the network cores, then the thread that
+    /// manages the cluster metadata.
     pub fn all(&self) -> Vec<usize> {
-        self.shards.iter().copied().chain([self.metadata]).collect()
+        self.serving.iter().copied().chain([self.metadata]).collect()
     }
 }
 
 impl fmt::Display for CorePlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let cpus = Vec::from_iter(BTreeSet::from_iter(self.shards.iter().copied()));
-        match self.shards.len() {
-            0 => f.write_str("no shards")?,
-            1 => write!(f, "1 shard on {}", Cpus(&cpus))?,
-            shards => write!(f, "{shards} shards on {}", Cpus(&cpus))?,
+        let describe = |cpus: &[usize], role: &str| {
+            let distinct = Vec::from_iter(BTreeSet::from_iter(cpus.iter().copied()));
+            format!("{} {role}{} on {}", cpus.len(), if cpus.len() == 1 { "" } else { "s" }, Cpus(&distinct))
+        };
+        match self.shards() {
+            [] => f.write_str("no shards")?,
+            shards => f.write_str(&describe(shards, "shard"))?,
         }
-        let shared = if self.metadata_shares_core() { " (shared with a shard)" } else { "" };
+        if self.network_cores > 0 {
+            write!(f, ", {}", describe(self.network(), "network core"))?;
+        }
+        let shared = match self.shards().contains(&self.metadata) {
+            true => " (shared with a shard)",
+            false if self.metadata_shares_core() => " (shared with a network core)",
+            false => "",
+        };
         write!(f, ", metadata on CPU {}{shared}", self.metadata)
     }
 }
@@ -207,9 +277,12 @@ mod tests {
     fn isolated_cpus_are_used_only_on_request() {
         let machine = Topology { inherited: vec![0, 1], ..plain(&[0, 1, 2, 3]) };
         let plan = |wanted, metadata| CorePlan::new(&machine, wanted, metadata);
-        assert_eq!(plan(Some(&[2, 3]), Some(&[1])), Ok(CorePlan { shards: vec![2, 3], metadata: 1 }));
-        assert_eq!(plan(None, Some(&[3])), Ok(CorePlan { shards: vec![0, 1], metadata: 3 }));
-        assert_eq!(plan(None, None), Ok(CorePlan { shards: vec![0, 1], metadata: 1 }));
+        assert_eq!(
+            plan(Some(&[2, 3]), Some(&[1])),
+            Ok(CorePlan { serving: vec![2, 3], network_cores: 0, metadata: 1 })
+        );
+        assert_eq!(plan(None, Some(&[3])), Ok(CorePlan { serving: vec![0, 1], network_cores: 0, metadata: 3 }));
+        assert_eq!(plan(None, None), Ok(CorePlan { serving: vec![0, 1], network_cores: 0, metadata: 1 }));
     }
 
     #[test]
@@ -227,8 +300,9 @@ mod tests {
 
     #[test]
     fn helpers_share_cpus_with_shards_only_if_there_is_no_other() {
-        let helpers =
-            |shards: &[usize], metadata| CorePlan { shards: shards.to_vec(), metadata }.helper_cpus(&plain(&[0, 1]));
+        let helpers = |shards: &[usize], metadata| {
+            CorePlan { serving: shards.to_vec(), network_cores: 0, metadata }.helper_cpus(&plain(&[0, 1]))
+        };
         assert_eq!(helpers(&[1], 1), [0]);
         assert_eq!(helpers(&[0, 1], 5), [5]);
         assert_eq!(helpers(&[0, 1], 1), [0, 1]);
@@ -249,8 +323,8 @@ mod tests {
     fn metadata_gets_a_dedicated_core_with_four_or_more() {
         let plan =
             |available: &[usize]| CorePlan::new(&plain(available), None, None).expect("the default plan is valid");
-        assert_eq!(plan(&[0, 1, 2, 3]), CorePlan { shards: vec![0, 1, 2], metadata: 3 });
-        assert_eq!(plan(&[0, 1]), CorePlan { shards: vec![0, 1], metadata: 1 });
+        assert_eq!(plan(&[0, 1, 2, 3]), CorePlan { serving: vec![0, 1, 2], network_cores: 0, metadata: 3 });
+        assert_eq!(plan(&[0, 1]), CorePlan { serving: vec![0, 1], network_cores: 0, metadata: 1 });
         assert!(plan(&[0, 1]).metadata_shares_core());
         assert_eq!(plan(&[7]).all(), [7, 7]);
         assert_eq!(plan(&[0, 1, 2, 3]).to_string(), "3 shards on CPUs 0-2, metadata on CPU 3");
@@ -261,13 +335,30 @@ mod tests {
         let plan = |wanted: &[usize], metadata: &[usize]| {
             CorePlan::new(&plain(&[0, 1, 2, 3, 4]), Some(wanted), Some(metadata))
         };
-        assert_eq!(plan(&[1, 2], &[0]), Ok(CorePlan { shards: vec![1, 2], metadata: 0 }));
-        assert_eq!(plan(&[1, 2], &[2]), Ok(CorePlan { shards: vec![1, 2], metadata: 2 }));
+        assert_eq!(plan(&[1, 2], &[0]), Ok(CorePlan { serving: vec![1, 2], network_cores: 0, metadata: 0 }));
+        assert_eq!(plan(&[1, 2], &[2]), Ok(CorePlan { serving: vec![1, 2], network_cores: 0, metadata: 2 }));
         assert_eq!(
             CorePlan::new(&plain(&[0, 1, 2]), None, Some(&[1])),
-            Ok(CorePlan { shards: vec![0, 2], metadata: 1 })
+            Ok(CorePlan { serving: vec![0, 2], network_cores: 0, metadata: 1 })
         );
         let error = plan(&[1, 9], &[0]).expect_err("core 9 is unavailable");
         assert!(error.contains("CPU 9") && error.contains("0-4"), "{error}");
+    }
+
+    #[test]
+    fn network_cores_come_from_the_serving_cpus_and_leave_a_shard() {
+        let divide = |cpus: &[usize]| {
+            let mut plan = CorePlan { serving: vec![0, 1, 1, 2], network_cores: 0, metadata: 3 };
+            plan.set_network_cpus(cpus).map(|()| plan.to_string())
+        };
+        assert_eq!(divide(&[0, 1]).unwrap(), "2 shards on CPUs 1-2, 2 network cores on CPUs 0-1, metadata on CPU 3");
+        for (cpus, problem) in [
+            (&[3][..], "for the metadata thread"),
+            (&[4], "does not use"),
+            (&[2, 2], "more often"),
+            (&[0, 1, 1, 2], "leaves no shard"),
+        ] {
+            assert!(divide(cpus).unwrap_err().contains(problem), "{cpus:?}");
+        }
     }
 }

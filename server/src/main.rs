@@ -77,9 +77,9 @@ fn serve(flags: Serve) -> Result<(), String> {
         // Opening the audit log could create the file, and with the wrong owner.
         settings.audit_log = Some("off".into());
     }
-    let files = if flags.check_config { RunFiles::default() } else { RunFiles::create(&settings)? };
     let host = Host::current();
     let (plan, placement) = place_threads(&host, &settings)?;
+    let files = if flags.check_config { RunFiles::default() } else { RunFiles::create(&settings)? };
     let config = broker_config(&host, &settings, &plan, log_levels)?;
     journal_writes::startup_warnings(&host, &settings).iter().for_each(|message| tracing::warn!("{message}"));
     checks::log_problems(&host, &settings, &plan);
@@ -143,9 +143,16 @@ fn place_threads(host: &Host, settings: &Settings) -> Result<(CorePlan, String),
     if let Some(message) = limit {
         tracing::warn!("{message}");
     }
+    if plan.network_cores > 0 && settings.network_cores.is_none() {
+        let reason = match cpus::recorded_shards(host, settings) {
+            Some(_) => "with --journal-iops, the node keeps the number of shards of its last start",
+            None => "--journal-iops allows only some of the cores to have a journal",
+        };
+        tracing::info!("{reason}: {plan}; to choose otherwise, set --network-cores");
+    }
     if !settings.pins_threads() {
         let shards =
-            if plan.shards.len() == 1 { "1 shard".to_owned() } else { format!("{} shards", plan.shards.len()) };
+            if plan.shards().len() == 1 { "1 shard".to_owned() } else { format!("{} shards", plan.shards().len()) };
         return Ok((plan, format!("{shards} on any CPU")));
     }
     plan.describe_shared_cpus().iter().for_each(|message| tracing::warn!("{message}"));
@@ -170,16 +177,17 @@ fn broker_config(
 ) -> Result<Arc<BrokerConfig>, String> {
     let descriptors = host.descriptors;
     // A dedicated controller gets the memory of one shard.
-    let shards = plan.shards.len().max(1) as u64;
+    let shards = plan.shards().len().max(1) as u64;
+    let cores = plan.serving.len().max(1) as u64;
     let available = available_memory(host);
     let assumed = available.unwrap_or(FALLBACK_MEMORY);
     let memory_bytes = match settings.memory {
-        Some(size) => check_memory(size.bytes(assumed), shards, available.unwrap_or(u64::MAX))?,
-        None if settings.is_dev => sizing::dev_memory(assumed, shards),
-        None => sizing::default_memory(assumed, shards),
+        Some(size) => check_memory(size.bytes(assumed), cores, available.unwrap_or(u64::MAX))?,
+        None if settings.is_dev => sizing::dev_memory(assumed, cores),
+        None => sizing::default_memory(assumed, cores),
     };
     check_address_space(memory_bytes, linux::max_address_space())?;
-    check_descriptors(plan.shards.len(), descriptors.unwrap_or(usize::MAX))?;
+    check_descriptors(plan.serving.len(), descriptors.unwrap_or(usize::MAX))?;
     let mut node = NodeConfig {
         data_dirs: settings.data_dirs.clone(),
         retired_dirs: settings.retired_dirs,
@@ -189,7 +197,8 @@ fn broker_config(
         journal_location: settings.journal_location.clone(),
         deletion_step_bytes: DELETION_STEP_BYTES,
         node_id: settings.node_id,
-        shards: plan.shards.len(),
+        shards: plan.shards().len(),
+        network_cores: plan.network_cores,
         journal_bytes: settings.journal_bytes.unwrap_or(0).max(MIN_JOURNAL_BYTES * shards),
         initial_journal_bytes: None,
         memory_bytes,
@@ -274,14 +283,17 @@ fn warn_if_world_writable(dir: &Path) {
     }
 }
 
-/// Returns the name, CPU and busy-poll time of each thread to start: those that serve partitions, then the one that
+/// Returns the name, CPU and busy-poll time of each thread to start: those that serve clients, then the one that
 /// manages the cluster metadata. The latter does not busy-poll if it shares its CPU with one of the others.
 fn core_specs(plan: &CorePlan, settings: &Settings) -> Vec<CoreSpec> {
     let pinned = |cpu: usize| settings.pins_threads().then_some(cpu);
-    let shard = |(index, cpu): (usize, &usize)| CoreSpec::new(format!("shard-{index}"), pinned(*cpu), settings.spin);
+    let serving = |(index, cpu): (usize, &usize)| {
+        let role = if index < plan.shards().len() { "shard" } else { "network" };
+        CoreSpec::new(format!("{role}-{index}"), pinned(*cpu), settings.spin)
+    };
     let metadata_spin = if plan.metadata_shares_core() { Duration::ZERO } else { settings.spin };
     let metadata = CoreSpec::new("metadata", pinned(plan.metadata), metadata_spin);
-    plan.shards.iter().enumerate().map(shard).chain([metadata]).collect()
+    plan.serving.iter().enumerate().map(serving).chain([metadata]).collect()
 }
 
 /// Startup state shared by the core threads.

@@ -31,6 +31,8 @@ const JOURNAL_DISK_DIVISOR: u64 = 16;
 const INITIAL_JOURNALS: u64 = 256 << 20;
 /// The smallest size in bytes with which a shard's journal starts.
 const MIN_INITIAL_JOURNAL: u64 = JOURNAL_FILES as u64 * (256 << 10);
+/// The small journal writes per second that a shard needs for a short wait.
+const IOPS_PER_SHARD: u32 = 500;
 /// Default memory in bytes for each shard with `--dev`. It is a limit, of which an idle node uses little.
 const DEV_MEMORY_PER_SHARD: u64 = 256 << 20;
 
@@ -62,6 +64,11 @@ pub fn max_default_shards(
     let (shards, setting) =
         by_memory.min(by_quota).min((by_descriptors, "the open file limit (ulimit -n, LimitNOFILE=)"));
     (shards.max(1), setting)
+}
+
+/// Returns the number of shards that suits `journal_iops` in each of `dirs` journal directories.
+pub fn shards_for_iops(journal_iops: u32, dirs: usize) -> usize {
+    (journal_iops / IOPS_PER_SHARD).max(2) as usize * dirs
 }
 
 /// A filesystem that holds journals.

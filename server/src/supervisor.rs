@@ -108,7 +108,7 @@ impl Notifier {
     }
 
     fn is_live(&self) -> bool {
-        health::is_live(&self.config.shared, self.config.node.shards, linux::now())
+        health::is_live(&self.config.shared, self.config.node.cores(), linux::now())
     }
 
     fn send(&self, message: &str) -> bool {

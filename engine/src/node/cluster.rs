@@ -309,11 +309,11 @@ impl Core {
                     .for_each(|stream| self.send(route.to as usize, Message::Stream(peer, stream)));
             }
             MemberEvent::Stream(Handover::Gateway(sender), stream) if self.shards() > 0 => {
-                let shard = self.io().random_u64() as usize % self.shards();
+                let core = self.io().random_u64() as usize % self.config().serving_cores();
                 stream
                     .detach()
                     .into_iter()
-                    .for_each(|stream| self.hand_over(shard, stream, Origin::Gateway(sender.node_id)));
+                    .for_each(|stream| self.hand_over(core, stream, Origin::Gateway(sender.node_id)));
             }
             MemberEvent::Stream(.., stream) => stream.shutdown(),
         }

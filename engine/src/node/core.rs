@@ -4,7 +4,7 @@
 //! Invariants: every request gets exactly one reply, but replies can arrive in any order. If the sender abandons a
 //! long-poll request, the shard cancels that wait too.
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use engine_control::controller::{ControllerReply, ControllerRequest, MetadataLimits};
 use engine_control::quorum::member::{Lease, Member, MemberError};
+use engine_coordinator::fetching::FetchSessions;
 use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::brokers::{Broker, Endpoint};
 use engine_metadata::metadata::image::LocalImage;
@@ -35,14 +36,16 @@ use engine_storage::shard::exchange::{Exchange, PendingProduce, ProduceBatch, Pr
 use engine_storage::shard::message::{Produce, Reply, Request};
 use engine_storage::shard::node_events::NodeEvents;
 use engine_storage::shard::rate_limits::NodeRateLimiters;
+use engine_storage::shard::replicas::Dialer;
 use engine_storage::shard::reply::{ReplyRouter, ReplyTo};
 use engine_storage::shard::sampling::PartitionSampler;
 use engine_storage::shard::storage::hung_disks::DiskReports;
 use engine_storage::shard::tiering::RemoteTier;
 use engine_storage::shard::transaction_ends::TransactionEnds;
-use engine_storage::shard::{PublishedImage, Shard, SubjectIds};
+use engine_storage::shard::{Prevalidator, PublishedImage, Shard, SubjectIds};
 use wire::protocol::{ApiError, ErrorCode};
 
+use super::calls::{CallMessage, Calls};
 use super::strays::PartitionLocations;
 use super::{NodeConfig, StartError};
 
@@ -58,6 +61,8 @@ pub enum Message {
     JournalsRead(Result<Vec<JournalScan>, StartError>),
     /// Startup: hands a shard its recovered logs.
     Start(Box<ShardRecovery>),
+    /// Startup: hands a network core the first image, and the state that the node's cores share.
+    Serve(Arc<MetadataImage>, Arc<TransactionEnds>),
     /// A shard reports at startup whether it has adopted the recovered partition logs assigned to it. Adopting a log
     /// makes its recovered records durable in the shard's own write-ahead journal.
     Adopted(Result<(), StartError>),
@@ -74,6 +79,8 @@ pub enum Message {
     Request(usize, u64, Request),
     /// A shard's reply to a `Request` message. The number is the id of that request.
     Reply(u64, Reply),
+    /// A step of a function that one core runs on another.
+    Call(CallMessage),
     /// Produced batches for the receiving core's shard, and results of the batches that the receiving core has sent.
     Produce(ProduceTraffic),
     /// Cancels a long-poll request, identified by the sending core's index and the request's token. The shard replies
@@ -121,6 +128,17 @@ pub struct Accepted {
     pub listener: usize,
 }
 
+/// A broker's contact with the rest of its cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Contact {
+    /// The broker is in contact with the controller or with another broker, or it is a single node.
+    Connected,
+    /// The broker has lost contact with the controller, and with every broker that replicates a shard's partitions.
+    Isolated,
+    /// Other nodes are known to have newer metadata that this node currently cannot obtain.
+    Stale,
+}
+
 /// A lifecycle state that a broker reports to the controller.
 #[derive(Debug, Clone, Copy)]
 pub enum BrokerState {
@@ -153,6 +171,7 @@ pub struct ShardRecovery {
     pub(super) cache_pool: Arc<CachePool>,
     pub(super) transaction_ends: Arc<TransactionEnds>,
     pub(super) devices: Arc<NodeDevices>,
+    pub(super) dialer: Arc<Dialer>,
     pub(super) disk_reports: Arc<[DiskReports]>,
     pub(super) trash: Arc<Trash>,
 }
@@ -184,6 +203,9 @@ impl Drop for LongPoll {
     }
 }
 
+/// A function that gets each published image.
+type ImageObserver = Box<dyn Fn(&Arc<MetadataImage>)>;
+
 /// The per-core state shared by all clones of a `Core`.
 pub(crate) struct CoreState {
     pub(super) io: Io,
@@ -192,7 +214,16 @@ pub(crate) struct CoreState {
     pub(super) config: Arc<NodeConfig>,
     /// The latest metadata image that every core has applied.
     pub(super) published: PublishedImage,
+    pub(super) image_observer: OnceCell<ImageObserver>,
+    /// `None` on a network core and on the metadata core.
     pub(super) shard: RefCell<Option<Rc<Shard>>>,
+    /// Validates the batches that this core's connections produce to the shards of other cores.
+    pub(super) prevalidator: Rc<Prevalidator>,
+    /// The fetch sessions that this core's connections have created. Empty on the metadata core.
+    pub(super) fetch_sessions: OnceCell<RefCell<FetchSessions>>,
+    /// Empty on the metadata core.
+    pub(super) transaction_ends: OnceCell<Arc<TransactionEnds>>,
+    pub(super) calls: Calls,
     pub(super) link_identity: Cell<Option<Sender>>,
     pub(super) next_token: Cell<u64>,
     pub(super) replies: RefCell<BTreeMap<u64, local::Sender<Reply>>>,
@@ -270,6 +301,32 @@ impl Core {
         self.0.config.shards
     }
 
+    /// Returns the number of cores that serve client connections.
+    pub fn serving_cores(&self) -> usize {
+        self.0.config.serving_cores()
+    }
+
+    /// Returns true if this core owns partitions.
+    pub fn has_shard(&self) -> bool {
+        self.io().core() < self.shards()
+    }
+
+    /// Runs `function` on this core if it has a shard, and otherwise on the shard that acts for this network core. That
+    /// shard has the lease and the links to other brokers. Returns `None` if the node is shutting down.
+    pub(crate) async fn on_shard<T: Send + 'static>(
+        &self,
+        function: impl AsyncFnOnce(Core) -> T + Send + 'static,
+    ) -> Option<T> {
+        match self.has_shard() {
+            true => Some(function(self.clone()).await),
+            false => self.call(self.acting_shard(), function).await,
+        }
+    }
+
+    fn acting_shard(&self) -> usize {
+        self.io().core() % self.shards()
+    }
+
     /// Returns the shard to which requests for a partition go. If this broker has no log of the partition, that shard
     /// rejects them.
     pub fn shard_of(&self, id: PartitionId) -> usize {
@@ -317,6 +374,7 @@ impl Core {
         if let Some(shard) = self.0.shard.borrow().as_ref() {
             shard.publish_stats();
         }
+        self.0.fetch_sessions.get().inspect(|sessions| sessions.borrow().sample_limits(self.io().now()));
         if self.io().core() == 0 {
             // The active controller's memory sets these limits, so they concern only nodes that can have that role.
             let (image, config) = (self.image(), self.config());
@@ -357,41 +415,57 @@ impl Core {
     /// Sends an inter-broker request to the shard that leads a partition, on this or another broker. The receiver
     /// yields `None` if no leader was reached or the reply was lost.
     pub(crate) fn send_to_leader(&self, id: PartitionId, request: Request) -> local::Receiver<Reply> {
-        match self.config().cluster {
-            Some(_) => self.shard().send_to_leader(id, request),
-            None => self.request(self.shard_of(id), request),
+        if self.config().cluster.is_none() {
+            return self.request(self.shard_of(id), request);
         }
-    }
-
-    /// Returns true if this broker appears to be cut off from the cluster, which means that both of these hold:
-    ///
-    /// - It has lost contact with the controller.
-    /// - It has lost contact with every broker that replicates this CPU core's partitions.
-    ///
-    /// Always false in single-node mode.
-    pub fn is_isolated(&self) -> bool {
-        self.config().cluster.is_some() && self.shard().replication().is_isolated()
+        if self.has_shard() {
+            return self.shard().send_to_leader(id, request);
+        }
+        let (sender, receiver) = local::oneshot();
+        let call =
+            self.call(self.acting_shard(), async move |core: Core| core.shard().send_to_leader(id, request).await);
+        self.io().spawn(Class::Foreground, async move {
+            if let Some(reply) = call.await.flatten() {
+                sender.send(reply);
+            }
+        });
+        receiver
     }
 
     /// Returns true if other nodes are known to have newer cluster metadata that this node currently cannot obtain.
-    /// That happens when the local disk hangs or the controller is unreachable.
-    pub fn has_stale_metadata(&self) -> bool {
+    /// That happens when the local disk hangs or the controller is unreachable. This core must have a shard.
+    pub(crate) fn has_stale_metadata(&self) -> bool {
         self.config().cluster.is_some() && self.shard().replication().has_stale_metadata()
     }
 
-    /// Waits up to `timeout` for an expected change of partition leaders to appear in the metadata.
+    /// Waits up to `timeout` for an expected change of partition leaders to appear in the metadata, and then tells how
+    /// far clients can rely on that metadata.
     ///
     /// - If another broker has just disconnected or its session is about to expire, waits until that broker is fenced.
     /// - If this broker has lost contact with the controller, waits until contact is restored.
-    /// - Otherwise, returns at once.
-    pub async fn wait_for_failover(&self, timeout: Duration) {
-        let until = self.io().now() + timeout;
-        while self.config().cluster.is_some()
-            && self.io().now() < until
-            && self.shard().replication().expects_failover(&self.image(), timeout)
-        {
+    /// - Otherwise, and if the metadata is stale, returns at once.
+    pub async fn wait_for_failover(&self, timeout: Duration) -> Contact {
+        if self.config().cluster.is_none() {
+            return Contact::Connected;
+        }
+        let wait = async move |core: Core| {
+            let shard = core.shard();
+            let replication = shard.replication();
+            if replication.has_stale_metadata() {
+                return (Contact::Stale, 0);
+            }
+            let until = core.io().now() + timeout;
+            while core.io().now() < until && replication.expects_failover(&core.image(), timeout) {
+                core.io().sleep(FAILOVER_POLL_INTERVAL).await;
+            }
+            (if replication.is_isolated() { Contact::Isolated } else { Contact::Connected }, core.image().offset)
+        };
+        let (contact, offset) = self.on_shard(wait).await.unwrap_or((Contact::Stale, 0));
+        // The image with the new leaders may still be on its way to a network core.
+        while self.image().offset < offset {
             self.io().sleep(FAILOVER_POLL_INTERVAL).await;
         }
+        contact
     }
 
     /// Lets this core's shard validate the schema ids of produced records with `registry`.
@@ -399,10 +473,10 @@ impl Core {
         self.shard().schema_ids.connect(registry);
     }
 
-    /// Calls `observe` with each later metadata image, before the change that has caused it is acknowledged. The core
-    /// must have a shard. Only the first call counts.
+    /// Calls `observe` with each later metadata image, before the change that has caused it is acknowledged.
+    /// Only the first call counts.
     pub fn observe_images(&self, observe: impl Fn(&Arc<MetadataImage>) + 'static) {
-        self.shard().image_observer.get_or_init(|| Box::new(observe));
+        self.0.image_observer.get_or_init(|| Box::new(observe));
     }
 
     pub(crate) fn shard(&self) -> Rc<Shard> {
@@ -465,8 +539,8 @@ impl Core {
             self.count_routed(shard);
             if let Some(own) = self.own_shard(shard) {
                 own.enqueue(batch);
-            } else if let Some(own) = self.0.shard.borrow().as_ref().filter(|own| own.prevalidator.wants(&batch)) {
-                own.prevalidator.enqueue(batch);
+            } else if self.0.prevalidator.wants(&batch) && self.io().core() < self.config().metadata_core() {
+                self.0.prevalidator.enqueue(batch);
             } else if self.0.exchange.send_batch(batch) {
                 self.0.flush_outbox(shard);
             }
@@ -511,7 +585,7 @@ impl Core {
 
     /// Returns [`TransactionEnds::count`] for this node.
     pub fn transaction_ends(&self, producer_id: i64) -> u64 {
-        self.0.shard.borrow().as_ref().map_or(0, |shard| shard.transaction_ends().count(producer_id))
+        self.0.transaction_ends.get().map_or(0, |ends| ends.count(producer_id))
     }
 
     /// Returns the number of watchers of this core's logs. Visits every partition.
@@ -534,7 +608,7 @@ impl Core {
         let (sender, receiver) = local::oneshot();
         let token = self.token();
         self.0.control_replies.borrow_mut().insert(token, sender);
-        self.send(self.shards(), message(self.0.io.core(), token));
+        self.send(self.config().metadata_core(), message(self.0.io.core(), token));
         receiver.await
     }
 
@@ -612,7 +686,7 @@ impl Core {
         router
     }
 
-    fn token(&self) -> u64 {
+    pub(super) fn token(&self) -> u64 {
         let token = self.0.next_token.get();
         self.0.next_token.set(token + 1);
         token
@@ -649,6 +723,7 @@ impl Core {
                 shard.handle(request, ReplyTo::Remote(self.router(), from, token));
             }
             Message::Reply(token, reply) => self.0.complete_request(token, reply),
+            Message::Call(message) => self.on_call_message(message),
             Message::Produce(traffic) => {
                 self.0.exchange.receive(traffic).into_iter().for_each(|batch| self.shard().enqueue(batch))
             }
@@ -657,7 +732,8 @@ impl Core {
                 shard.expect("a cancellation must be sent to a core that has a shard").cancel((from, token));
             }
             Message::Control(from, token, request) => {
-                assert_eq!(self.io().core(), self.shards(), "only the metadata core may queue controller requests");
+                let metadata_core = self.config().metadata_core();
+                assert_eq!(self.io().core(), metadata_core, "only the metadata core may queue controller requests");
                 self.0.controls.borrow_mut().push_back((from, token, request));
                 self.0.control_notify.notify();
             }
@@ -682,6 +758,7 @@ impl Core {
             Message::ReadJournals(..)
             | Message::JournalsRead(_)
             | Message::Start(_)
+            | Message::Serve(..)
             | Message::Adopted(_)
             | Message::Release
             | Message::Released(_)

@@ -1,15 +1,16 @@
-//! Routes each operation on a fetch session to the shard that holds the session.
+//! Routes each operation on a fetch session to the core that holds the session.
 //!
 //! A session is created on the core of the client's connection, and its id identifies that core. A client that keeps
 //! its connection therefore causes no messages between cores. A client that continues the session on another connection
-//! may reach another core, which then calls the session's shard. The new session of a full request is local again.
+//! may reach another core, which then calls the session's core. The new session of a full request is local again.
 //!
-//! Invariant: a session id, modulo the number of shards, is the index of the shard that holds the session.
+//! Invariant: a session id, modulo the number of serving cores, is the index of the core that holds the session.
+
+use std::cell::RefMut;
 
 use engine_coordinator::fetching::{
-    Fetch, FetchPartitions, FetchSessionRequest, Finished, NO_SESSION, SessionCall, SessionReply,
+    Fetch, FetchPartitions, FetchSessionRequest, FetchSessions, Finished, NO_SESSION, SessionCall, SessionReply,
 };
-use engine_storage::shard::message::{Reply, Request};
 use wire::protocol::ErrorCode;
 
 use super::Core;
@@ -17,8 +18,8 @@ use super::Core;
 /// Returns the bytes of memory reserved by fetch session `id`, or 0 if it does not exist. The value is also an upper
 /// bound on the size of a Fetch response for the session, without the records.
 pub async fn bytes_of(core: &Core, id: i32) -> usize {
-    let Some(shard) = other_holder(core, id) else { return core.shard().fetch_sessions.borrow().bytes_of(id) };
-    match call(core, shard, SessionCall::BytesOf(id)).await {
+    let Some(holder) = other_holder(core, id) else { return sessions(core).bytes_of(id) };
+    match call(core, holder, SessionCall::BytesOf(id)).await {
         Some(SessionReply::BytesOf(bytes)) => bytes,
         _ => 0,
     }
@@ -40,15 +41,15 @@ pub async fn begin(
     let holder = other_holder(core, id);
     if request.is_full() {
         match holder {
-            None => core.shard().fetch_sessions.borrow_mut().close(principal, id),
-            Some(shard) => _ = call(core, shard, SessionCall::Close(principal.to_owned(), id)).await,
+            None => sessions(core).close(principal, id),
+            Some(holder) => _ = call(core, holder, SessionCall::Close(principal.to_owned(), id)).await,
         }
         return Ok(Fetch::full(request, previous()));
     }
-    let Some(shard) = holder else {
-        return core.shard().fetch_sessions.borrow_mut().begin(core.io().coarse_now(), principal, request);
+    let Some(holder) = holder else {
+        return sessions(core).begin(core.io().coarse_now(), principal, request);
     };
-    match call(core, shard, SessionCall::Begin(principal.to_owned(), request)).await {
+    match call(core, holder, SessionCall::Begin(principal.to_owned(), request)).await {
         Some(SessionReply::Begin(fetch)) => fetch.map(|fetch| *fetch),
         _ => Err(ErrorCode::FetchSessionIdNotFound),
     }
@@ -58,23 +59,25 @@ pub async fn begin(
 /// down.
 pub async fn finish(core: &Core, principal: &str, fetch: Fetch) -> Option<Finished> {
     let id = fetch.session_id();
-    let Some(shard) = other_holder(core, id) else {
-        let (io, shards) = (core.io(), core.shards() as u64);
-        let new_id = || io.random_u64() % ((1 << 31) / shards) * shards + io.core() as u64;
-        return Some(core.shard().fetch_sessions.borrow_mut().finish(io.coarse_now(), principal, fetch, new_id));
+    let Some(holder) = other_holder(core, id) else {
+        let io = core.io();
+        let cores = core.config().serving_cores() as u64;
+        let new_id = || io.random_u64() % ((1 << 31) / cores) * cores + io.core() as u64;
+        return Some(sessions(core).finish(io.coarse_now(), principal, fetch, new_id));
     };
-    call(core, shard, SessionCall::Finish(principal.to_owned(), fetch)).await.map(|_| Finished::InSession(id))
+    call(core, holder, SessionCall::Finish(principal.to_owned(), fetch)).await.map(|_| Finished::InSession(id))
 }
 
-/// Returns the shard that would hold session `id`, unless that is this core's shard or no session can have that id.
+/// Returns the core that would hold session `id`, unless that is this core or no session can have that id.
 fn other_holder(core: &Core, id: i32) -> Option<usize> {
-    (id > NO_SESSION).then(|| id as usize % core.shards()).filter(|shard| *shard != core.io().core())
+    (id > NO_SESSION).then(|| id as usize % core.config().serving_cores()).filter(|holder| *holder != core.io().core())
 }
 
-/// Calls the sessions of another shard. Returns `None` if the node is shutting down.
-async fn call(core: &Core, shard: usize, call: SessionCall) -> Option<SessionReply> {
-    match core.request(shard, Request::FetchSession(Box::new(call))).await? {
-        Reply::FetchSession(reply) => Some(reply),
-        other => unreachable!("unexpected shard reply to a fetch session call: {other:?}"),
-    }
+fn sessions(core: &Core) -> RefMut<'_, FetchSessions> {
+    core.0.fetch_sessions.get().expect("only the serving cores of a broker handle fetches").borrow_mut()
+}
+
+/// Calls the sessions of another core. Returns `None` if the node is shutting down.
+async fn call(core: &Core, holder: usize, call: SessionCall) -> Option<SessionReply> {
+    core.call(holder, async move |core: Core| sessions(&core).serve(core.io().now(), call)).await
 }

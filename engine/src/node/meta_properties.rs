@@ -71,6 +71,13 @@ struct MetaProperties {
     is_starting: bool,
 }
 
+/// Returns the number of shards with which a broker last started, from the `texts` of its `meta.properties` files.
+/// Returns `None` if it has never completed a startup.
+pub fn recorded_shards<'a>(texts: impl Iterator<Item = &'a str>) -> Option<usize> {
+    let newest = texts.filter_map(MetaProperties::parse).max_by_key(|stored| (stored.starts, stored.journals))?;
+    Some(newest.journals).filter(|journals| *journals > 0)
+}
+
 impl MetaProperties {
     fn parse(text: &str) -> Option<MetaProperties> {
         let (text, sum) = text.rsplit_once(SUM)?;

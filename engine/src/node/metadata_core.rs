@@ -3,11 +3,12 @@
 
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
+use std::sync::Arc;
 
 use engine_control::controller::sessions::SessionTiming;
 use engine_control::quorum::METADATA_DIRECTORY;
 use engine_control::quorum::member::{Member, MemberConfig, MemberError};
-use engine_metadata::metadata::{NewImage, features};
+use engine_metadata::metadata::{MetadataImage, NewImage, features};
 use engine_runtime::io::{Class, YieldBudget};
 use engine_runtime::limits::max_unauthenticated_peers;
 use engine_runtime::link::frame::Sender;
@@ -123,16 +124,26 @@ impl Core {
     async fn publish(&self, (image, delta): NewImage) {
         let (old, new) = (self.image().offset, image.offset);
         assert!(new >= old, "the published metadata offset decreased from {old} to {new}");
-        self.broadcast(|| Request::Apply(image.clone(), delta.clone())).await;
+        let apply = |shard| self.request(shard, Request::Apply(image.clone(), delta.clone()));
+        for applied in Vec::from_iter((0..self.shards()).map(apply)) {
+            applied.await;
+        }
         *self.0.published.borrow_mut() = image.clone().into();
-        self.broadcast(|| Request::Publish(image.clone())).await;
+        let show = |to| {
+            let image = image.clone();
+            self.call(to, async move |core: Core| core.show(image))
+        };
+        for shown in Vec::from_iter((0..self.config().metadata_core()).map(show)) {
+            shown.await;
+        }
         self.io().stats().replication.finalized_version.set(features::version(&image).level().into());
     }
 
-    async fn broadcast(&self, request: impl Fn() -> Request) {
-        let replies: Vec<_> = (0..self.shards()).map(|shard| self.request(shard, request())).collect();
-        for reply in replies {
-            reply.await;
-        }
+    /// Makes `image` visible to the clients of this core.
+    fn show(&self, image: Arc<MetadataImage>) {
+        let is_applied = self.0.shard.borrow().as_ref().is_none_or(|it| image.offset <= it.applied_image().offset);
+        assert!(is_applied, "a metadata image must be applied before it is published");
+        self.0.image_observer.get().inspect(|observe| observe(&image));
+        *self.0.published.borrow_mut() = image.into();
     }
 }

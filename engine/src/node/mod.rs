@@ -1,7 +1,8 @@
 //! Starts and stops a node (one Corelog process), and passes messages between its CPU cores.
 //!
-//! Cores 0 to n−1 are *shards*. Each owns some of the partitions and has a write-ahead log, its *journal*. Core n, the
-//! *metadata core*, runs the controller. Startup proceeds as follows:
+//! The first cores are *shards*. Each owns some of the partitions and has a write-ahead log, its *journal*. Any
+//! *network cores* follow. They serve connections as the shards do, but own no partitions. The last core, the *metadata
+//! core*, runs the controller. Startup proceeds as follows:
 //!
 //! 1. The data directories are locked.
 //! 2. The metadata core joins the controller quorum, which on a single node has no other member. It tells the shards to
@@ -11,6 +12,7 @@
 //!
 //! After that, cores send each other messages through `Core`.
 
+mod calls;
 mod cluster;
 pub mod coordinators;
 pub(crate) mod core;
@@ -26,6 +28,7 @@ pub mod kafka_storage;
 pub(crate) mod losses;
 mod meta_properties;
 mod metadata_core;
+mod network_core;
 mod operations;
 mod recovery;
 pub mod remote_admin;
@@ -36,10 +39,11 @@ mod strays;
 mod vote;
 
 pub use self::cluster::{ClusterConfig, claim_metadata};
-pub use self::core::{Accepted, Core, LongPoll, Message, Origin, WeakCore};
+pub use self::core::{Accepted, Contact, Core, LongPoll, Message, Origin, WeakCore};
 pub use self::identity::NAME as LOCK_FILE;
 pub(crate) use self::identity::check_recorded_format;
 pub use self::journal_dir::JournalLocation;
+pub use self::meta_properties::recorded_shards;
 pub use engine_control::quorum::cluster_id::ChosenClusterId;
 pub use engine_storage::shard::storage::journal_bypass::BypassPolicy;
 pub use engine_storage::shard::storage::max_disk::MaxDisk;
@@ -62,12 +66,13 @@ use engine_runtime::io::mailbox::{Mailbox, mailboxes};
 use engine_runtime::io::store::ObjectStore;
 use engine_runtime::io::{Class, Io, LocalFuture};
 use engine_runtime::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, METADATA_ENTRY_BYTES};
-use engine_runtime::memory::{MemoryBudget, max_partitions, max_setting_bytes};
+use engine_runtime::memory::{MemoryBudget, NodeMemory, max_partitions, max_setting_bytes};
 use engine_storage::log::journal::DiskFailure;
 use engine_storage::log::journal::growth::resumed_file_bytes;
 use engine_storage::log::journal::reserve::{placeholder_bytes, startup_bytes};
 use engine_storage::log::recovery::RecoveredJournal;
 use engine_storage::shard::exchange::Exchange;
+use engine_storage::shard::{Prevalidator, PublishedImage};
 
 use self::core::CoreState;
 
@@ -93,8 +98,10 @@ pub struct NodeConfig {
     pub deletion_step_bytes: u64,
     /// The broker's id.
     pub node_id: i32,
-    /// Number of cores that own partitions. One additional core handles metadata. Zero means a controller-only node.
+    /// Number of cores that own partitions. Zero means a controller-only node.
     pub shards: usize,
+    /// Number of further cores that only serve connections. Zero on a controller-only node.
+    pub network_cores: usize,
     /// Limit on the combined size of the node's journals (write-ahead logs), in bytes. A batch too large for a regular
     /// journal file gets its own file, which does not count towards the limit.
     pub journal_bytes: u64,
@@ -150,20 +157,36 @@ impl NodeConfig {
         dirs
     }
 
-    /// Returns how many cores serve client connections, starting at core 0. On a broker, these are all the cores that
-    /// own partitions. A controller-only node uses its single core.
+    /// Returns how many cores serve client connections, starting at core 0. On a broker, these are the shards and the
+    /// network cores. A controller-only node uses its single core.
     pub fn serving_cores(&self) -> usize {
-        self.shards.max(1)
+        self.metadata_core().max(1)
     }
 
-    /// Returns the memory budget of each core that serves connections, in bytes.
+    /// Returns the index of the metadata core, which is the last core.
+    pub fn metadata_core(&self) -> usize {
+        self.shards + self.network_cores
+    }
+
+    /// Returns the number of all cores.
+    pub fn cores(&self) -> usize {
+        self.metadata_core() + 1
+    }
+
+    /// Returns the node's memory divided by its shards, in bytes. The limits on partitions and their state derive from
+    /// it.
+    pub(super) fn shard_memory_bytes(&self) -> u64 {
+        self.memory_bytes / self.shards.max(1) as u64
+    }
+
+    /// Returns the node's memory divided by its serving cores, in bytes. The limits on connections derive from it.
     pub fn core_memory_bytes(&self) -> u64 {
         self.memory_bytes / self.serving_cores() as u64
     }
 
     /// Returns the limits on partition count and config size that this node's memory allows.
     pub(super) fn limits(&self) -> MetadataLimits {
-        let (core_bytes, cores) = (self.core_memory_bytes(), self.serving_cores());
+        let (core_bytes, cores) = (self.shard_memory_bytes(), self.shards.max(1));
         MetadataLimits {
             partitions: max_partitions(core_bytes, cores),
             setting_bytes: max_setting_bytes(core_bytes, cores),
@@ -183,7 +206,7 @@ impl NodeConfig {
 
     /// Returns the most bytes of batches that a shard's next startup has to copy.
     pub(super) fn copy_limit(&self) -> u64 {
-        self.core_memory_bytes() / 4
+        self.shard_memory_bytes() / 4
     }
 
     /// Returns the disk space in bytes that one new journal needs, including the space reserved for the next startup.
@@ -272,7 +295,7 @@ impl StartError {
 
 /// Creates the message queues through which a node's cores communicate, one per core.
 pub fn node_mailboxes(config: &NodeConfig) -> Vec<Mailbox<Message>> {
-    mailboxes(config.shards + 1)
+    mailboxes(config.cores())
 }
 
 /// Starts this core's part of the node. Must be called on every core, and returns once all of them are ready.
@@ -285,12 +308,23 @@ pub fn start(
 }
 
 async fn start_core(io: Io, mailbox: Mailbox<Message>, config: Arc<NodeConfig>) -> Result<Core, StartError> {
+    let is_network_core = (config.shards..config.metadata_core()).contains(&io.core());
+    let memory =
+        NodeMemory { bytes: config.memory_bytes, shards: config.shards.max(1), network_cores: config.network_cores };
+    let memory_budget = MemoryBudget::of_core(memory, !is_network_core);
+    let exchange = Exchange::new(io.core(), config.cores());
+    let published = PublishedImage::default();
     let state = CoreState {
         io: io.clone(),
         mailbox,
-        exchange: Exchange::new(io.core(), config.shards + 1),
+        prevalidator: Rc::new(Prevalidator::new(&io, &memory_budget, &config.settings, &published, &exchange)),
+        exchange,
         config: config.clone(),
-        published: Rc::default(),
+        published,
+        image_observer: Default::default(),
+        fetch_sessions: Default::default(),
+        transaction_ends: Default::default(),
+        calls: Default::default(),
         link_identity: Default::default(),
         shard: RefCell::new(None),
         next_token: Cell::new(0),
@@ -301,15 +335,17 @@ async fn start_core(io: Io, mailbox: Mailbox<Message>, config: Arc<NodeConfig>) 
         signals: Notify::default(),
         connections: RefCell::default(),
         connection_notify: Notify::default(),
-        memory_budget: MemoryBudget::new(config.core_memory_bytes()),
+        memory_budget,
         failure: DiskFailure::default(),
         member: RefCell::default(),
         expelled: RefCell::default(),
         expelled_notify: Notify::default(),
     };
     let core = Core(Rc::new(state));
-    if io.core() == config.shards {
+    if io.core() == config.metadata_core() {
         core.start_metadata().await?;
+    } else if is_network_core {
+        core.start_network_core().await?;
     } else {
         core.start_shard().await?;
     }

@@ -37,8 +37,10 @@ impl Core {
     pub(super) async fn load_report(&self) -> Option<LoadReport> {
         let replies: Vec<_> = (0..self.shards()).map(|shard| self.request(shard, Request::LogSizes)).collect();
         let mut sizes = Vec::new();
+        let mut rates = Vec::new();
         for reply in replies {
             let Reply::LogSizes(logs) = reply.await? else { return None };
+            rates.extend(logs.iter().filter(|log| log.produce_rate > 0).map(|log| (log.id, log.produce_rate)));
             sizes.extend(logs.into_iter().map(|log| (log.id, log.bytes)));
         }
         let ReplicaSpace { disk, max_replica_bytes, .. } = self.replica_space(true).await?;
@@ -49,7 +51,7 @@ impl Core {
             let used = sizes.iter().map(|(_, bytes)| bytes).sum::<u64>() + self.config().journal_bytes;
             return Some(LoadReport::new(Some((capacity, capacity.saturating_sub(used))), sizes));
         }
-        Some(LoadReport { max_replica_bytes, counts_overhead, ..LoadReport::new(disk, sizes) })
+        Some(LoadReport { max_replica_bytes, counts_overhead, ..LoadReport::new(disk, sizes) }.with_rates(rates))
     }
 
     /// Returns the space for new replicas as the enforcer of `--max-disk` sees it, or `None` during shutdown.

@@ -13,12 +13,10 @@ use std::rc::Rc;
 
 use engine_metadata::metadata::configs::effective::TopicConfigResolver;
 use engine_metadata::metadata::configs::topic_configs::TopicConfig;
-use engine_runtime::io::buffer::set_pool_limit;
 use engine_runtime::io::fault::{DiskFault, Exhausted};
 use engine_runtime::io::{Class, Io, OpenMode};
 use engine_runtime::limits::{
-    COORDINATOR_SNAPSHOT_BYTES, JOURNAL_FILES, MIN_MEMORY_PER_CORE, POOL_SHARE, max_ordinary_batch_bytes,
-    segment_descriptors,
+    COORDINATOR_SNAPSHOT_BYTES, JOURNAL_FILES, MIN_MEMORY_PER_CORE, max_ordinary_batch_bytes, segment_descriptors,
 };
 use engine_storage::log::journal::reserve::StartupReserve;
 use engine_storage::log::journal::{Journal, JournalConfig, JournalStart, lock};
@@ -39,7 +37,7 @@ use super::{JournalLocation, StartError};
 /// The shard's side of startup.
 impl Core {
     pub(super) async fn start_shard(&self) -> Result<(), StartError> {
-        let metadata = self.shards();
+        let metadata = self.config().metadata_core();
         let mut early = VecDeque::new();
         let start = loop {
             match self.next_startup_message(&mut early).await {
@@ -176,7 +174,7 @@ impl Core {
                 dir: dir.clone(),
                 file_bytes,
                 max_file_bytes,
-                memory_bytes: config.core_memory_bytes(),
+                memory_bytes: config.shard_memory_bytes(),
                 min_write_interval: config.min_journal_write_interval(),
                 device: device_of(&dir).await,
             },
@@ -193,19 +191,16 @@ impl Core {
         }
         journal.start().await?;
         let replay_from = journal.current_file_sequence();
-        let memory = config.memory_bytes / config.shards as u64;
-        set_pool_limit((memory / POOL_SHARE) as usize);
+        self.prepare_to_serve(start.image.clone(), start.transaction_ends.clone());
         io.use_page_thread(journal.arena().block_bytes());
-        if let Some(min_bytes) = config.min_zero_copy_bytes {
-            io.enable_zero_copy(min_bytes, &self.0.memory_budget);
-        }
-        *self.0.published.borrow_mut() = start.image.clone().into();
         self.0.link_identity.set(start.sender);
         let data_dirs = DataDirs::new(&data_dirs, config.active_dirs(), io.core());
         data_dirs.refresh_free_space(io).await;
         let journal_disk = self.journal_disk().await;
         let replication = match start.sender.zip(config.cluster.as_ref()) {
-            Some((own, cluster)) => Some(ReplicationStart { own, trust: cluster.trust.clone(), hung_disks }),
+            Some((own, cluster)) => {
+                Some(ReplicationStart { own, trust: cluster.trust.clone(), dialer: start.dialer, hung_disks })
+            }
             None => {
                 io.spawn(Class::Background, hung_disks.log_changes());
                 None
@@ -221,7 +216,7 @@ impl Core {
             settings: config.settings.clone(),
             image: start.image.clone(),
             replication,
-            published: self.0.published.clone(),
+            prevalidator: self.0.prevalidator.clone(),
             number: (io.core(), config.shards),
             journal: journal.clone(),
             failure: self.0.failure.clone(),
@@ -230,7 +225,7 @@ impl Core {
             memory_budget: self.0.memory_budget.clone(),
             journal_bypass: config.journal_bypass,
             snapshot_after_bytes: config.snapshot_after_bytes.unwrap_or(COORDINATOR_SNAPSHOT_BYTES),
-            max_replay_bytes: memory.max(MIN_MEMORY_PER_CORE) / 2,
+            max_replay_bytes: config.shard_memory_bytes().max(MIN_MEMORY_PER_CORE) / 2,
             descriptors: segment_descriptors(config.descriptors, config.shards),
             found_dirs: start.locations.found,
             reserve,

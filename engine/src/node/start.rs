@@ -21,6 +21,7 @@ use engine_storage::log::recovery::{self, Recovered, RecoveredJournal};
 use engine_storage::log::segment::trash::{self, Trash};
 use engine_storage::shard::node_events::NodeEvents;
 use engine_storage::shard::rate_limits::NodeRateLimiters;
+use engine_storage::shard::replicas::Dialer;
 use engine_storage::shard::storage::hung_disks::DiskReports;
 use engine_storage::shard::transaction_ends::TransactionEnds;
 
@@ -49,8 +50,8 @@ impl Core {
     pub(super) async fn start_metadata(&self) -> Result<(), StartError> {
         let result = if self.config().is_broker() { self.start_broker().await } else { self.start_controller().await };
         let ready = result.as_ref().map(drop).map_err(StartError::clone);
-        for shard in 0..self.shards() {
-            self.send(shard, Message::Ready(ready.clone()));
+        for core in 0..self.config().metadata_core() {
+            self.send(core, Message::Ready(ready.clone()));
         }
         let Started { member, data_dir, image } = result?;
         self.io().stats().replication.finalized_version.set(features::version(&image).level().into());
@@ -240,7 +241,8 @@ impl Core {
     /// Recovers the partitions' state from all journals (write-ahead logs) at startup. Journal `n` is read by shard
     /// `n % shards`, and this core merges the results.
     async fn recover(&self, sources: &[PathBuf]) -> Result<Recovered, StartError> {
-        let mut parts = vec![Vec::new(); self.shards()];
+        // A network core gets no journals, but needs the allowance.
+        let mut parts = vec![Vec::new(); self.config().serving_cores()];
         for data_dir in sources {
             let root = journals_dir(data_dir);
             let numbers = recovery::journals(&self.0.io, &root)
@@ -248,9 +250,9 @@ impl Core {
                 .map_err(StartError::io_at("cannot list the journals in", &root))?;
             numbers.into_iter().for_each(|number| parts[number % self.shards()].push((data_dir.clone(), number)));
         }
-        let allowance = Allowance::new(self.config().memory_bytes.max(MIN_MEMORY_PER_CORE * self.shards() as u64));
-        for (shard, journals) in parts.into_iter().enumerate() {
-            self.send(shard, Message::ReadJournals(journals, allowance.clone()));
+        let allowance = Allowance::new(self.config().memory_bytes.max(MIN_MEMORY_PER_CORE * parts.len() as u64));
+        for (core, journals) in parts.into_iter().enumerate() {
+            self.send(core, Message::ReadJournals(journals, allowance.clone()));
         }
         let (mut readings, mut early) = (Vec::new(), VecDeque::new());
         let mut result = Ok(());
@@ -317,7 +319,9 @@ impl Core {
         let disk_reports = DiskReports::for_node(self.config().data_dirs.len());
         let trash = Arc::new(Trash::new(&self.config().data_dirs, self.config().deletion_step_bytes));
         let devices = Arc::new(NodeDevices::default());
+        let dialer = Arc::new(Dialer::default());
         let start = |shard| ShardRecovery {
+            dialer: dialer.clone(),
             devices: devices.clone(),
             image: image.clone(),
             journal: journal_of(shard),
@@ -342,6 +346,9 @@ impl Core {
         }
         for (shard, start) in starts.into_iter().enumerate() {
             self.send(shard, Message::Start(Box::new(start)));
+        }
+        for core in shards..self.config().metadata_core() {
+            self.send(core, Message::Serve(image.clone(), transaction_ends.clone()));
         }
         let mut early = VecDeque::new();
         let mut result = Ok(());

@@ -146,8 +146,8 @@ impl Broker {
         let shard = self.core.shard_of(from.id);
         let read = Read { read_committed, max_bytes: 1 << 20, min_one_batch: true, parts: vec![from] };
         let marks = Marks::default();
-        match self.request_on_shard(shard, Request::Fetch(read, Watcher { marks: marks.clone(), slots: vec![0] })) {
-            Reply::Fetch(_, observations) => Watching { marks, _observations: observations },
+        match self.request_on_shard(shard, Request::Fetch(read, Watcher { marks: marks.clone(), slots: [0].into() })) {
+            Reply::Fetch(_, observations) => Watching { marks, _observations: observations.into_vec() },
             other => panic!("unexpected reply: {other:?}"),
         }
     }

@@ -40,7 +40,7 @@ pub(crate) fn start_error(
 ) -> Option<String> {
     let (config, result) = (Arc::new(config), Rc::new(RefCell::new(None)));
     let mut mailboxes: Vec<_> = node_mailboxes(&config).into_iter().map(Some).collect();
-    world.start(node, config.shards + 1, |io| {
+    world.start(node, config.cores(), |io| {
         let mailbox = mailboxes[io.core()].take().expect("a core starts once");
         let (config, result) = (config.clone(), result.clone());
         async move {

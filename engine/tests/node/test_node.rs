@@ -40,6 +40,7 @@ impl TestNode {
             deletion_step_bytes: DELETION_STEP_BYTES,
             node_id: 1,
             shards,
+            network_cores: 0,
             journal_bytes: 64 << 20,
             initial_journal_bytes: None,
             memory_bytes: 64 << 20,
@@ -68,7 +69,7 @@ impl TestNode {
         init_logging();
         let (config, begin, this) = (Arc::new(config), Rc::new(begin), TestNode::default());
         let mut mailboxes: Vec<_> = node_mailboxes(&config).into_iter().map(Some).collect();
-        world.start(node, config.shards + 1, |io| {
+        world.start(node, config.cores(), |io| {
             let mailbox = mailboxes[io.core()].take().expect("a core starts once");
             let (config, begin, this) = (config.clone(), begin.clone(), this.clone());
             async move {
@@ -80,7 +81,7 @@ impl TestNode {
                         return println!("core {number} failed to start: {error}");
                     }
                 };
-                if number < core.shards() {
+                if number < core.serving_cores() {
                     this.cores.borrow_mut().insert(number, core.clone());
                 }
                 if number == 0 {

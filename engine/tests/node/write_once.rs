@@ -222,7 +222,7 @@ fn acknowledged_batches_survive_power_loss_across_rolls() {
     for seed in 0..8 {
         let broker = new_broker(seed, LOADED, 2, &[("segment.bytes", "2000000")]);
         let load = Load::start(&broker, 2, 20, LARGE);
-        load.run(&broker, (6 + 3 * seed) << 20);
+        load.run(&broker, (12 + 3 * seed) << 20);
         load.assert_stored_after_crash(broker, CrashKind::PowerLoss);
     }
 }

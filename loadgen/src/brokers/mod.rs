@@ -102,11 +102,11 @@ impl Survey {
         self.brokers.iter().map(|broker| broker.free_bytes).min().flatten()
     }
 
-    /// Returns the CPUs of this machine to which cores of Corelog are pinned: only those of shards, or all.
+    /// Returns the CPUs of this machine to which cores of Corelog are pinned: only those that serve clients, or all.
     pub(crate) fn local_cpus(&self, only_shards: bool) -> BTreeSet<usize> {
         let local = self.with_stats().filter(|(it, _)| it.broker.address.ip().is_loopback());
         let cores = local.flat_map(|(_, stats)| &stats.cores);
-        cores.filter(|core| core.is_shard || !only_shards).filter_map(|core| core.cpu).collect()
+        cores.filter(|core| core.is_shard || core.is_network || !only_shards).filter_map(|core| core.cpu).collect()
     }
 
     /// Returns the release, the I/O backend and the pinning of the brokers, each with a label.
@@ -130,12 +130,15 @@ impl Survey {
 }
 
 fn describe_pinning(stats: &NodeStats) -> String {
-    let cpus = |is_shard| {
-        let cores = stats.cores.iter().filter(|core| core.is_shard == is_shard);
+    let cpus = |is_shard, is_network| {
+        let cores = stats.cores.iter().filter(|core| core.is_shard == is_shard && core.is_network == is_network);
         cpu_list(cores.filter_map(|core| core.cpu))
     };
-    let shards = format!("{} on {}", plural(stats.shards(), "shard"), cpus(true));
-    if stats.shards() < stats.cores.len() { format!("{shards}, metadata on {}", cpus(false)) } else { shards }
+    let mut text = format!("{} on {}", plural(stats.shards(), "shard"), cpus(true, false));
+    if stats.cores.iter().any(|core| core.is_network) {
+        text = format!("{text}, network on {}", cpus(false, true));
+    }
+    if stats.shards() < stats.cores.len() { format!("{text}, metadata on {}", cpus(false, false)) } else { text }
 }
 
 /// Surveys one broker. Also returns a note if its statistics are missing although it is Corelog.

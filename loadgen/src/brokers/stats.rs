@@ -18,7 +18,7 @@ pub(crate) struct NodeStats {
     /// A change means that the broker has restarted and reset its counters.
     pub(crate) start_time_ms: i64,
     pub(crate) clock_ms: u64,
-    /// The shards in order, then the metadata core.
+    /// The shards in order, then any network cores, then the metadata core.
     pub(crate) cores: Vec<Core>,
     pub(crate) disks: Vec<Disk>,
     pub(crate) produce_latency: Latencies,
@@ -28,6 +28,8 @@ pub(crate) struct NodeStats {
 pub(crate) struct Core {
     pub(crate) cpu: Option<usize>,
     pub(crate) is_shard: bool,
+    #[serde(default)]
+    pub(crate) is_network: bool,
     pub(crate) busy_us: u64,
     pub(crate) measured_at_us: u64,
     pub(crate) request_bytes: u64,
@@ -45,6 +47,8 @@ pub(crate) struct Disk {
     pub(crate) unloaded_us: u64,
     /// By shard.
     pub(crate) busy_us: Vec<u64>,
+    /// The writes per second at which the disk limits the broker, if the broker finds that it does.
+    pub(crate) iops_limit: Option<u64>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]

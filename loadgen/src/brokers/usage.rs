@@ -95,6 +95,7 @@ pub(crate) fn summarize(brokers: &[Samples], measured: Range<f64>) -> Option<Clu
                 broker: latest.node_id,
                 host: samples.host,
                 shard: core.is_shard.then_some(index),
+                network_core: core.is_network.then_some(index),
                 cpu: core.cpu,
                 busy,
                 cpu_busy: None,
@@ -116,6 +117,7 @@ pub(crate) fn summarize(brokers: &[Samples], measured: Range<f64>) -> Option<Clu
                 writes_in_flight: durable_us / 1e6,
                 write_ms: per(durable_us / 1e3, writes).unwrap_or(0.0),
                 write_bytes: per(rate(|disk| disk.durable_bytes), writes).unwrap_or(0.0),
+                iops_limit: samples.mean(&measured, |_, after| Some(after.disks.get(index)?.iops_limit? as f64)),
                 slowdown: per(durable_us, rate(|disk| disk.unloaded_us)).unwrap_or(0.0),
                 busy_percent: series(&|period| samples.disk_busy(period, index)),
             });

@@ -34,6 +34,7 @@ use engine_runtime::stats::CoreStats;
 use engine_storage::shard::SubjectIds;
 use wire::protocol::MAX_ELEMENTS;
 
+use crate::core_chooser::CoreChooser;
 use crate::http_memory::HttpMemory;
 use crate::large_requests::LargeRequestPool;
 use crate::limits;
@@ -163,6 +164,8 @@ pub struct Broker {
     pub producer_ids: RefCell<Range<i64>>,
     /// Serves the requests of `corelog remote`.
     pub remote_admin: RemoteAdmin,
+    /// Used on core 0, which accepts the connections.
+    pub(crate) core_chooser: RefCell<CoreChooser>,
     /// This core's part in mirroring.
     pub mirroring: Rc<engine::mirror::Mirroring>,
     /// Broker configs that request handlers need often and that cannot change without a restart.
@@ -244,6 +247,11 @@ impl FixedLimits {
     }
 }
 
+fn max_connections_per_core(config: &BrokerConfig) -> usize {
+    let has_tls = config.security.listeners.iter().any(|listener| listener.tls.is_some());
+    max_connections(config.node.core_memory_bytes(), connection_bytes(has_tls)).min(CONNECTIONS_PER_CORE)
+}
+
 impl Broker {
     /// Creates the broker state for a core that serves client connections.
     pub fn new(core: Core, config: Arc<BrokerConfig>) -> Rc<Broker> {
@@ -257,7 +265,9 @@ impl Broker {
         let share_slots = fixed.share_sessions.div_ceil(config.node.serving_cores());
         let share_sessions = RefCell::new(ShareSessions::new(share_slots, budget, core.io().stats().clone()));
         let connection_caches = SpareMemory::new(core.memory_budget(), Memory::ConnectionCaches);
+        let core_chooser = CoreChooser::new(core.shards(), core.serving_cores(), max_connections_per_core(&config));
         Rc::new(Broker {
+            core_chooser: RefCell::new(core_chooser),
             authorization_cache: RefCell::new(AuthorizationCache::new(&connection_caches)),
             connection_caches,
             audit: config.security.audit.fork(),
@@ -302,10 +312,8 @@ impl Broker {
         let image = self.image();
         let max = image.broker_values(self.settings()).number("max.connections");
         let max = usize::try_from(max).unwrap_or(0);
-        let cores = self.core.shards() + 1;
-        let has_tls = self.config.security.listeners.iter().any(|listener| listener.tls.is_some());
-        let per_core = max_connections(self.config.node.core_memory_bytes(), connection_bytes(has_tls));
-        let max = max.min(self.config.node.serving_cores() * per_core.min(CONNECTIONS_PER_CORE));
+        let cores = self.config.node.cores();
+        let max = max.min(self.config.node.serving_cores() * max_connections_per_core(&self.config));
         let for_clients = |all| connection_descriptors(all, cores, self.inter_node_descriptors(all));
         max.min(self.config.node.descriptors.map_or(usize::MAX, for_clients))
     }

@@ -17,11 +17,11 @@ pub fn is_ready(shared: &SharedState) -> bool {
     listens && shared.core_stats().iter().all(|core| core.is_unready.get() == 0)
 }
 
-/// Returns the result of the liveness probe: true if every core has recently recorded a heartbeat. That covers the
-/// `shards` threads that serve partitions and the one that manages the cluster metadata.
-pub fn is_live(shared: &SharedState, shards: usize, now: Instant) -> bool {
+/// Returns the result of the liveness probe: true if every core has recently recorded a heartbeat. The node has
+/// `count` cores, including the metadata core.
+pub fn is_live(shared: &SharedState, count: usize, now: Instant) -> bool {
     let cores = shared.core_stats();
-    cores.len() == shards + 1 && cores.iter().all(|core| heartbeat_age(core, now) <= CORE_STALL_TIMEOUT)
+    cores.len() == count && cores.iter().all(|core| heartbeat_age(core, now) <= CORE_STALL_TIMEOUT)
 }
 
 /// Returns the time since a per-core thread last recorded a heartbeat. It records one when it runs its tasks, so a
@@ -60,14 +60,14 @@ mod tests {
             shared.stats.lock().expect("the stats lock is not poisoned").insert(index, core);
         };
         add(now);
-        assert!(!is_live(&shared, 1, now), "the metadata core has not started");
+        assert!(!is_live(&shared, 2, now), "the metadata core has not started");
         add(now);
-        assert!(is_live(&shared, 1, now) && is_live(&shared, 1, now + CORE_STALL_TIMEOUT));
+        assert!(is_live(&shared, 2, now) && is_live(&shared, 2, now + CORE_STALL_TIMEOUT));
         let after_timeout = now + CORE_STALL_TIMEOUT + Duration::from_nanos(1);
-        assert!(!is_live(&shared, 1, after_timeout), "both cores are stalled");
+        assert!(!is_live(&shared, 2, after_timeout), "both cores are stalled");
         shared.core_stats()[0].record_heartbeat(after_timeout.0);
-        assert!(!is_live(&shared, 1, after_timeout), "one core is stalled");
+        assert!(!is_live(&shared, 2, after_timeout), "one core is stalled");
         shared.core_stats()[1].record_heartbeat(after_timeout.0);
-        assert!(is_live(&shared, 1, after_timeout));
+        assert!(is_live(&shared, 2, after_timeout));
     }
 }

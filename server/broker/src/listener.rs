@@ -1,5 +1,4 @@
-//! Accepts connections on core 0 and distributes them round-robin to the cores that serve clients. Never reads from a
-//! connection.
+//! Accepts connections on core 0 and distributes them to the cores that serve clients. Never reads from a connection.
 //!
 //! A connection counts towards `max.connections` from accept until close. At the limit, further clients wait in the
 //! kernel's backlog.
@@ -66,7 +65,6 @@ pub type NodeRates = Rc<RefCell<ConnectionRates>>;
 /// Accepts connections on the node's listener number `index` until the node stops.
 pub async fn accept(broker: Rc<Broker>, listener: Listener, index: usize, node_rates: NodeRates) {
     let name = broker.config.security.listeners[index].config.name();
-    let mut next = 0;
     let mut limiter = ConnectionLimiter::new(&broker.image().broker_values(broker.settings()), node_rates);
     let mut warnings = WarningThrottle::default();
     while !broker.is_stopping() {
@@ -79,8 +77,7 @@ pub async fn accept(broker: Rc<Broker>, listener: Listener, index: usize, node_r
             None => return,
             Some(Ok((stream, peer))) => {
                 if let Some(stream) = limiter.admit(&broker, stream, peer) {
-                    assign_to_core(&broker, next, stream, Accepted { peer, listener: index });
-                    next = (next + 1) % broker.config.node.serving_cores();
+                    assign_to_core(&broker, stream, Accepted { peer, listener: index });
                 }
                 let pause = limiter.pause(broker.io().now(), &broker.image().broker_values(broker.settings()), name);
                 if !pause.is_zero() {
@@ -247,7 +244,8 @@ async fn wait_for_capacity(broker: &Broker, index: usize) {
     }
 }
 
-fn assign_to_core(broker: &Broker, core: usize, stream: Stream, accepted: Accepted) {
+fn assign_to_core(broker: &Broker, stream: Stream, accepted: Accepted) {
+    let core = broker.core_chooser.borrow_mut().choose(broker.io().random_u64());
     let stream = stream.detach().expect("a newly accepted stream has no other references");
     count(broker, accepted);
     broker.core.hand_over(core, stream, Origin::Listener(accepted));

@@ -274,7 +274,7 @@ impl QuotaManager {
         let windows = SampleWindows::new(values, "quota");
         let mutation_windows = SampleWindows::new(values, "controller.quota");
         let max_entries = limits::max_quota_entries(memory_bytes);
-        let rates = Rc::new(CoreRates::new(usage.clone(), windows, max_entries, max_entries / core.shards().max(1)));
+        let rates = Rc::new(CoreRates::new(usage.clone(), windows, max_entries, max_entries / core.serving_cores()));
         QuotaManager { core, rates, usage, windows, mutation_windows, max_entries }
     }
 

@@ -26,6 +26,7 @@ use futures_lite::future;
 use self::publisher::Publisher;
 use crate::broker::{Broker, BrokerConfig, SharedState};
 use crate::connection::{self, Connections};
+use crate::iops_monitor::IopsMonitor;
 use crate::limit_monitor::LimitMonitor;
 use crate::reload;
 use crate::security::scope::CENTURY;
@@ -190,7 +191,7 @@ async fn serve_until_stopped(
     if config.node.cluster.is_some() && config.node.is_broker() {
         broker.io().spawn(Class::Background, handlers::producer_ids::prefetch_ids(broker.clone()));
     }
-    if config.node.is_broker() {
+    if broker.core.has_shard() {
         if let Some(registry) = shared.subject_ids.0.get() {
             broker.core.validate_schema_ids_with(registry.clone());
         }
@@ -314,6 +315,7 @@ fn start_heartbeat(io: &Io, shared: &SharedState) {
 async fn publish_gauges(broker: Rc<Broker>, connections: Rc<Connections>) {
     let stats = broker.io().stats();
     let mut monitor = (broker.io().core() == 0).then(LimitMonitor::default);
+    let mut iops_monitor = IopsMonitor::default();
     let mut settings_monitor = SettingsMonitor::default();
     loop {
         broker.core.publish_stats();
@@ -322,7 +324,10 @@ async fn publish_gauges(broker: Rc<Broker>, connections: Rc<Connections>) {
         if let Some(monitor) = &mut monitor {
             broker.quotas.sample_limits();
             listener::sample_limits(&broker);
-            monitor.check(broker.io().now(), &broker.config.shared.core_stats());
+            let cores = broker.config.shared.core_stats();
+            monitor.check(broker.io().now(), &cores);
+            iops_monitor.check(broker.io().now(), &cores[..broker.core.shards().min(cores.len())]);
+            broker.core_chooser.borrow_mut().sample(&cores);
             settings_monitor.check(&broker);
         }
         // Runs the `Publisher`, which therefore needs no timer of its own.

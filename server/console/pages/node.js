@@ -18,11 +18,17 @@ import { Settings } from './topic.js';
 /** With more cores, the page starts with the grid. */
 const MAX_TABLE_CORES = 12;
 
+function describeRoles(cores) {
+  const shards = format.count(cores.filter((it) => it.is_shard).length, 'shard');
+  const network = cores.filter((it) => it.is_network).length;
+  return `Of ${shards}${network > 0 ? `, ${format.count(network, 'network core')}` : ''} and metadata`;
+}
+
 function CoreGrid({ cores, isStalled }) {
   const tile = (core) => html`
     <li key=${core.core} class=${classes('core', isStalled(core) && 'danger')}
       title=${`${format.count(core.partitions, 'partition')}, ${format.rate(core.requests_per_s)} requests/s`}>
-      <span>${core.is_shard ? `Core ${core.core}` : 'Metadata'}</span>
+      <span>${core.is_shard ? `Core ${core.core}` : core.is_network ? `Network ${core.core}` : 'Metadata'}</span>
       <b>${isStalled(core) ? 'Stalled' : format.percent(core.busy_share)}</b>
       <span class="hint">${core.cpu === null ? 'Not pinned' : `CPU ${core.cpu}`}</span>
       <${Bar} share=${core.busy_share} tone=${toneOfLoad(core.busy_share)} />
@@ -42,7 +48,7 @@ function Cores({ id, usage: { cores, stalled_cores } }) {
       actions=${html`<${Segments} label="View" options=${views} value=${view} onChange=${setView} />`}>
       ${view === 'grid' ? html`<${CoreGrid} cores=${cores} isStalled=${isStalled} />` : html`
         <${Table} label="Cores" rows=${cores} rowKey=${(it) => it.core} columns=${[
-          column('Core', (it) => html`${it.core} ${!it.is_shard && html`<span class="tag">metadata</span>`}`),
+          column('Core', (it) => html`${it.core} ${!it.is_shard && html`<span class="tag">${it.is_network ? 'network' : 'metadata'}</span>`}`),
           column('CPU', (it) => it.cpu ?? 'Not pinned'),
           column('Load', load),
           numberColumn('Longest task', (it) => format.micros(it.longest_task_us)),
@@ -96,7 +102,7 @@ const Totals = ({ node: { leaders, replicas, usage } }) => html`
       <${Stat} label="Connections" value=${format.number(usage.connections)}
         detail=${`${format.rate(usage.rates.requests_per_s)} requests/s`} />
       <${Stat} label="Busiest core" value=${format.percent(usage.max_busy_share)}
-        detail=${`Of ${format.count(usage.cores.filter((it) => it.is_shard).length, 'shard')} and metadata`} />`}
+        detail=${describeRoles(usage.cores)} />`}
   <//>`;
 
 function UnknownLoad({ node, cluster }) {

@@ -132,7 +132,10 @@ pub(crate) struct NodeActivity {
 pub(crate) struct CoreActivity {
     pub core: usize,
     pub cpu: Option<usize>,
+    /// True if the core owns partitions.
     pub is_shard: bool,
+    /// True if the core only serves connections. The core without either role is the metadata core.
+    pub is_network: bool,
     /// From 0 to 1. `None` if the core has not measured its CPU time between the readings.
     pub busy_share: Option<f64>,
     pub longest_task_us: u64,
@@ -220,6 +223,7 @@ fn node_activity(before: &NodeStats, now: &NodeStats, interval: Interval) -> Nod
             core: now.core,
             cpu: now.cpu,
             is_shard: now.is_shard,
+            is_network: now.is_network,
             busy_share: share(grown(|it| it.busy_us), grown(|it| it.measured_at_us)),
             longest_task_us: now.longest_task_us,
             partitions: now.partitions,
@@ -227,7 +231,7 @@ fn node_activity(before: &NodeStats, now: &NodeStats, interval: Interval) -> Nod
             requests_per_s: interval.rate(before.requests, now.requests),
             bytes_in_per_s: interval.rate(before.request_bytes, now.request_bytes),
             bytes_out_per_s: interval.rate(before.response_bytes, now.response_bytes),
-            remote_share: share(remote, local + remote).filter(|_| now.is_shard),
+            remote_share: share(remote, local + remote).filter(|_| now.is_shard || now.is_network),
         }
     };
     NodeActivity {

@@ -18,8 +18,8 @@ use crate::host::{Host, probes};
 #[derive(Debug, Args)]
 #[command(mut_args(hide_broker_flag))]
 pub struct DoctorArgs {
-    /// Also measure the flush latency and write bandwidth of each directory, with a temporary file of up to 512MiB.
-    /// This slows a running broker for some seconds
+    /// Also measure the flush latency, write bandwidth and IOPS of each directory, with a temporary file of up to
+    /// 512MiB. This slows a running broker for some seconds
     #[arg(long)]
     disk: bool,
     #[command(flatten)]
@@ -109,10 +109,17 @@ pub(super) fn tune(args: TuneArgs) -> Outcome {
 
 /// Prints the tuning plan, and applies it on request.
 fn plan(host: &Host, args: TuneArgs) -> Result<(), String> {
-    let plan = TuningPlan::new(host, &args.node.serve.read_without_waiting()?, &args.node.nic)?;
+    let settings = args.node.serve.read_without_waiting()?;
+    let plan = TuningPlan::new(host, &settings, &args.node.nic)?;
+    let mut flags = plan.cores.flags();
+    if let Some(iops) = settings.journal_iops {
+        // Without --network-cores, a node with data would keep its number of shards.
+        let none = if plan.cores.network_cores == 0 && settings.is_broker { " --network-cores none" } else { "" };
+        flags = format!("{flags}{none} --journal-iops {iops}");
+    }
     let changes = plan.changes.iter().map(|it| format!("{}: {} -> {}  ({})", it.path, it.old, it.new, it.purpose));
     print_section("Hardware", &plan.hardware);
-    print_section("Start the broker with", &[plan.cores.flags(), format!("({})", plan.cores)]);
+    print_section("Start the broker with", &[flags, format!("({})", plan.cores)]);
     print_section("Kernel settings", &changes.collect::<Vec<_>>());
     print_section("Notes", &plan.notes);
     if plan.changes.is_empty() {

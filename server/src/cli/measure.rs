@@ -165,7 +165,7 @@ fn find_loadgen(corelog: &Path) -> Result<PathBuf, String> {
 
 /// Sizes the workload for the plan with the most shards, so that all plans get the same one.
 fn workload(candidates: &Candidates, measured: Duration) -> Vec<String> {
-    let shards = candidates.plans.iter().map(|it| it.measured.shards.len()).max().unwrap_or(1);
+    let shards = candidates.plans.iter().map(|it| it.measured.serving.len()).max().unwrap_or(1);
     let words = format!(
         "run throughput --quiet --cores {} --warmup {} --duration {} --set consumerGroups=false --set \
          partitionsPerTopic={} --set producersPerTopic={} --set consumerPerSubscription={}",
@@ -352,7 +352,7 @@ mod tests {
     use crate::host::candidates::Rule;
 
     fn outcome(rates: [[f64; 3]; 3]) -> String {
-        let plan = |shards| CorePlan { shards: (1..=shards).collect(), metadata: 0 };
+        let plan = |shards| CorePlan { serving: (1..=shards).collect(), network_cores: 0, metadata: 0 };
         let candidates = [(Rule::All, 4), (Rule::WithoutSiblings, 2), (Rule::HalfOfCores, 1)]
             .map(|(rule, shards)| Candidate { rule, measured: plan(shards), whole: plan(shards + 1) });
         let run = |mb_per_s| {

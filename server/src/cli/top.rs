@@ -204,7 +204,11 @@ fn node_row(node: &NodeActivity) -> [String; 8] {
 fn core_row(node_id: i32, core: &CoreActivity) -> [String; 10] {
     [
         node_id.to_string(),
-        if core.is_shard { core.core.to_string() } else { "meta".to_owned() },
+        match core {
+            _ if core.is_shard => core.core.to_string(),
+            _ if core.is_network => format!("{} net", core.core),
+            _ => "meta".to_owned(),
+        },
         output::or_dash(core.cpu),
         percent(core.busy_share),
         milliseconds(core.longest_task_us),
@@ -284,6 +288,7 @@ mod tests {
             core,
             cpu: Some(core),
             is_shard: core < 64,
+            is_network: false,
             busy_share: Some(if core == 40 { 0.97 } else { 0.3 }),
             longest_task_us: 12_000,
             partitions: 1_234,

@@ -86,10 +86,10 @@ impl LocalNode {
         }
     }
 
-    /// Makes the shards read the memory use of the HTTP server.
-    pub(crate) fn signal_shards(&self) {
+    /// Makes the serving cores read the memory use of the HTTP server.
+    pub(crate) fn signal_serving_cores(&self) {
         if self.is_serving() {
-            (0..self.config.node.shards).for_each(|core| self.cores.send(core, Message::Signal));
+            (0..self.config.node.serving_cores()).for_each(|core| self.cores.send(core, Message::Signal));
         }
     }
 
@@ -109,7 +109,7 @@ impl LocalNode {
     fn connect_locally(&self, deadline: Instant) -> io::Result<Transport> {
         assert!(self.is_serving(), "the HTTP API must reject requests while the node starts");
         let (own, other) = UnixStream::pair()?;
-        let core = self.next_core.fetch_add(1, Ordering::Relaxed) % self.config.node.shards;
+        let core = self.next_core.fetch_add(1, Ordering::Relaxed) % self.config.node.serving_cores();
         self.cores
             .send(core, Message::Connection(DetachedStream::local(other), Origin::Gateway(self.config.node.node_id)));
         // The transport uses only calls that work on every stream socket.

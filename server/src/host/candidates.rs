@@ -69,7 +69,9 @@ impl Machine {
     fn plan(&self, rule: Rule, cpus: &[usize]) -> Option<CorePlan> {
         let cpus = match rule {
             Rule::All => cpus.to_vec(),
-            Rule::SharedMetadata => return Some(CorePlan { shards: cpus.to_vec(), metadata: *cpus.first()? }),
+            Rule::SharedMetadata => {
+                return Some(CorePlan { serving: cpus.to_vec(), network_cores: 0, metadata: *cpus.first()? });
+            }
             Rule::WithoutSiblings => self.without_siblings(cpus),
             Rule::NumaNode(node) => self.on_node(cpus, node),
             Rule::HalfOfCores => {

@@ -122,7 +122,7 @@ fn per_device(name: &'static str, devices: &[Device], check: impl Fn(&Device) ->
 
 fn open_files(host: &Host, cores: &CorePlan) -> Outcome {
     let Some(limit) = host.descriptors else { return pass("no limit") };
-    match check_descriptors(cores.shards.len(), limit) {
+    match check_descriptors(cores.serving.len(), limit) {
         Err(message) => fail(message),
         Ok(()) if limit < MIN_DESCRIPTORS => warn(format!(
             "the open file limit of {limit} allows at most {} connections; raise it to {MIN_DESCRIPTORS} or more \
@@ -136,7 +136,7 @@ fn open_files(host: &Host, cores: &CorePlan) -> Outcome {
 fn cpu_quota(host: &Host, cores: &CorePlan) -> Outcome {
     host.read("/proc/self/cgroup").and(host.list("/sys/fs/cgroup").first())?;
     let Some(quota) = cgroup::cpu_quota(host) else { return pass("none") };
-    let cpus = Vec::from_iter(BTreeSet::from_iter(cores.shards.iter().copied()));
+    let cpus = Vec::from_iter(BTreeSet::from_iter(cores.serving.iter().copied()));
     let needed = cpus.len().max(1);
     if needed as f64 <= quota {
         return pass(format!("{quota:.2} CPUs"));
@@ -151,7 +151,7 @@ fn cpu_quota(host: &Host, cores: &CorePlan) -> Outcome {
 }
 
 fn memory(host: &Host, settings: &Settings, cores: &CorePlan) -> Outcome {
-    let (available, shards) = (cgroup::available_memory(host)?, cores.shards.len().max(1) as u64);
+    let (available, shards) = (cgroup::available_memory(host)?, cores.serving.len().max(1) as u64);
     let bytes = settings.memory.map_or_else(|| sizing::default_memory(available, shards), |size| size.bytes(available));
     let usage = format!("--memory is {}MiB of the available {}MiB", bytes >> 20, available >> 20);
     let max = available / 100 * MAX_MEMORY_PERCENT;
@@ -210,8 +210,8 @@ fn write_cache(host: &Host, disk: &Device) -> Outcome {
 fn smt(host: &Host, cores: &CorePlan) -> Outcome {
     host.read(format!("/sys/devices/system/cpu/cpu{}/topology/thread_siblings_list", cores.metadata))?;
     let (physical, nodes, isolated) = (cpus::topology(host).permitted, cpus::numa_nodes(host), cpus::isolated(host));
-    let has_sibling = |cpu: &usize| cores.shards.iter().any(|other| other != cpu && physical[other] == physical[cpu]);
-    let sharing: Vec<usize> = cores.shards.iter().copied().filter(has_sibling).collect();
+    let has_sibling = |cpu: &usize| cores.serving.iter().any(|other| other != cpu && physical[other] == physical[cpu]);
+    let sharing: Vec<usize> = cores.serving.iter().copied().filter(has_sibling).collect();
     let Some(first) = sharing.first() else { return pass("no shards run on sibling hyperthreads") };
     let used: BTreeSet<usize> = cores.all().iter().map(|cpu| physical[cpu]).collect();
     let pool = if isolated.contains(first) { &isolated } else { &host.inherited_cpus };
@@ -234,7 +234,7 @@ fn numa(host: &Host, cores: &CorePlan, devices: Vec<&Device>) -> Outcome {
     let place = |device: &&Device| Some(format!("{} on node {}", device.name, device.numa_node?));
     let places = devices.iter().filter_map(place).reduce(|all, next| format!("{all}, {next}"))?;
     let is_remote = |cpu: &usize| devices.iter().all(|device| device.numa_node.as_ref() != nodes.get(cpu));
-    match &cores.shards.iter().copied().filter(is_remote).collect::<Vec<_>>()[..] {
+    match &cores.serving.iter().copied().filter(is_remote).collect::<Vec<_>>()[..] {
         [] => pass(places),
         remote => warn(format!(
             "the shards on CPUs {} have no NIC or disk on their NUMA node ({places}); compare with the cores that \
@@ -248,12 +248,12 @@ fn numa(host: &Host, cores: &CorePlan, devices: Vec<&Device>) -> Outcome {
 fn nic_irqs(host: &Host, cores: &CorePlan, nic: &Device) -> Outcome {
     let queues = Some(nic.queues(host)).filter(|queues| !queues.is_empty())?;
     let planned = tuning::queue_cpus(host, cores, nic, queues.len());
-    let fair_share = cores.shards.iter().map(|cpu| planned.iter().filter(|it| *it == cpu).count()).max().unwrap_or(0);
+    let fair_share = cores.serving.iter().map(|cpu| planned.iter().filter(|it| *it == cpu).count()).max().unwrap_or(0);
     let is_overloaded = |cpu: &usize| {
         let is_here = |irq: &Irq| !irq.is_managed && irq.cpus == [*cpu];
         queues.iter().filter(|queue| queue.iter().any(is_here)).count() > fair_share
     };
-    match &cores.shards.iter().copied().filter(is_overloaded).collect::<Vec<_>>()[..] {
+    match &cores.serving.iter().copied().filter(is_overloaded).collect::<Vec<_>>()[..] {
         [] => pass(format!("no shard handles more than its share of the {} interrupts", nic.name)),
         cpus => warn(format!("{} interrupts are concentrated on shard CPUs {}; {APPLY}", nic.name, CoreList(cpus))),
     }

@@ -1,6 +1,9 @@
 //! Reads the CPU topology, and fits the broker's threads into the limits of the host.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use engine::node::JournalLocation;
 
 use super::{Host, cgroup, devices, mounts};
 use crate::config::Settings;
@@ -37,11 +40,42 @@ pub(super) fn isolated(host: &Host) -> Vec<usize> {
 /// Returns the cores of a node with `settings`, and a message if a limit leaves CPUs unused.
 ///
 /// # Errors
-/// As [`CorePlan::new`], and if `--shards` exceeds the CPUs.
+/// As [`CorePlan::new`], if `--shards` exceeds the CPUs, and if `--network-cores` contradicts the other CPUs.
 pub fn core_plan(host: &Host, topology: &Topology, settings: &Settings) -> Result<(CorePlan, Option<String>), String> {
     let mut plan = CorePlan::new(topology, settings.cores.as_deref(), settings.metadata_cores.as_deref())?;
     let message = fit_shards(host, topology, settings, &mut plan)?;
+    divide_cores(topology, settings, recorded_shards(host, settings), &mut plan)?;
     Ok((plan, message))
+}
+
+/// Returns the number of shards with which the node last started, or `None` if it is new.
+pub fn recorded_shards(host: &Host, settings: &Settings) -> Option<usize> {
+    let read = |dir: &PathBuf| host.read(std::path::absolute(dir).ok()?.join("meta.properties"));
+    let texts = Vec::from_iter(settings.data_dirs.iter().filter_map(read));
+    engine::node::recorded_shards(texts.iter().map(String::as_str))
+}
+
+/// Chooses the network cores of `plan`. With `--journal-iops`, a node keeps its `recorded_shards`, so that neither an
+/// upgrade nor another value of that flag changes their number.
+pub(super) fn divide_cores(
+    topology: &Topology,
+    settings: &Settings,
+    recorded_shards: Option<usize>,
+    plan: &mut CorePlan,
+) -> Result<(), String> {
+    match (&settings.network_cores, settings.journal_iops) {
+        _ if !settings.is_broker || settings.shards.is_some() => {}
+        (Some(cpus), _) => plan.set_network_cpus(cpus)?,
+        (None, Some(iops)) => {
+            let dirs = match settings.journal_location {
+                JournalLocation::Separate(_) => 1,
+                _ => settings.data_dirs.len() - settings.retired_dirs,
+            };
+            plan.limit_shards(topology, recorded_shards.unwrap_or(sizing::shards_for_iops(iops.get(), dirs)));
+        }
+        (None, None) => {}
+    }
+    Ok(())
 }
 
 /// Removes the shards that the node's role or, without `--cores`, a limit rules out. Returns a message about the limit.
@@ -51,9 +85,9 @@ pub(super) fn fit_shards(
     settings: &Settings,
     plan: &mut CorePlan,
 ) -> Result<Option<String>, String> {
-    plan.shards.retain(|_| settings.is_broker);
+    plan.serving.retain(|_| settings.is_broker);
     if let Some(wanted) = settings.shards.filter(|_| settings.is_broker) {
-        plan.shards = choose_shards(host, topology, settings, plan, wanted.get())?;
+        plan.serving = choose_shards(host, topology, settings, plan, wanted.get())?;
         return Ok(None);
     }
     let available = cgroup::available_memory(host).unwrap_or(cgroup::FALLBACK_MEMORY);
@@ -61,19 +95,19 @@ pub(super) fn fit_shards(
     let (max, setting) =
         sizing::max_default_shards(memory_bytes, host.descriptors, cgroup::cpu_quota(host), settings.cluster.is_some());
     if settings.is_dev && settings.cores.is_none() {
-        plan.shards.truncate(1);
+        plan.serving.truncate(1);
     }
-    let cpus = plan.shards.len();
+    let cpus = plan.serving.len();
     if settings.cores.is_some() || cpus <= max {
         return Ok(None);
     }
     // Separate physical cores come first. Nodes that share a machine start at different positions, because they would
     // otherwise all pin their shards to the same CPUs.
     let position = settings.node_id.rem_euclid(cpus as i32) as usize + cpus - 1;
-    plan.shards.sort_by_key(|cpu| topology.permitted[cpu] != *cpu);
-    plan.shards.rotate_left(position * max % cpus);
-    plan.shards.truncate(max);
-    plan.shards.sort_unstable();
+    plan.serving.sort_by_key(|cpu| topology.permitted[cpu] != *cpu);
+    plan.serving.rotate_left(position * max % cpus);
+    plan.serving.truncate(max);
+    plan.serving.sort_unstable();
     Ok(Some(format!("serving partitions on only {max} of {cpus} CPUs; raise {setting} to use more")))
 }
 
@@ -86,7 +120,7 @@ fn choose_shards(
     plan: &CorePlan,
     wanted: usize,
 ) -> Result<Vec<usize>, String> {
-    let mut cpus = Vec::from_iter(BTreeSet::from_iter(topology.inherited.iter().chain(&plan.shards).copied()));
+    let mut cpus = Vec::from_iter(BTreeSet::from_iter(topology.inherited.iter().chain(&plan.serving).copied()));
     if wanted > cpus.len() {
         return Err(format!("--shards is {wanted}, but this process may use only {}; lower it.", Cpus(&cpus)));
     }
@@ -95,7 +129,7 @@ fn choose_shards(
     let device_nodes = BTreeSet::from_iter(devices.filter_map(|device| device.numa_node));
     cpus.sort_by_key(|cpu| {
         let is_remote = nodes.get(cpu).is_none_or(|node| !device_nodes.contains(node));
-        (*cpu == plan.metadata, !plan.shards.contains(cpu), topology.permitted[cpu] != *cpu, is_remote, nodes.get(cpu))
+        (*cpu == plan.metadata, !plan.serving.contains(cpu), topology.permitted[cpu] != *cpu, is_remote, nodes.get(cpu))
     });
     cpus.truncate(wanted);
     cpus.sort_unstable();

@@ -8,6 +8,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 
+use corelog_broker::iops_monitor::{advised_journal_iops, iops_remedy};
 use engine::node::JournalLocation;
 use engine_runtime::io::linux::{self, DirectIo, IoBackend};
 
@@ -16,6 +17,7 @@ use super::mounts::{self, Mount};
 use super::{Host, cgroup, cpus, journal_writes, kernel, tuning};
 use crate::config::Settings;
 use crate::cores::{CorePlan, Topology};
+use crate::sizing;
 
 /// Size and alignment in bytes of the writes that measure the flush latency.
 const BLOCK: usize = 4096;
@@ -23,7 +25,9 @@ const BLOCK: usize = 4096;
 const CHUNK: usize = 4 << 20;
 const MAX_TEST_BYTES: u64 = 512 << 20;
 const MAX_FLUSHES: usize = 1000;
-/// Each of the two disk measurements starts no further write after this time.
+/// The writes in flight while the IOPS are measured.
+const PARALLEL_WRITES: usize = 32;
+/// Each of the disk measurements starts no further write after this time.
 const MAX_TEST_TIME: Duration = Duration::from_secs(3);
 /// The highest median flush latency that passes.
 const MAX_FLUSH_LATENCY: Duration = Duration::from_millis(5);
@@ -72,10 +76,10 @@ fn has_spare_core(host: &Host, cores: &CorePlan, topology: &Topology) -> bool {
     let used = cores.all();
     let is_spare = |cpu: &usize| {
         used.iter().all(|other| topology.permitted.get(other) != topology.permitted.get(cpu))
-            && cores.shards.iter().any(|shard| nodes.get(shard) == nodes.get(cpu))
+            && cores.serving.iter().any(|shard| nodes.get(shard) == nodes.get(cpu))
     };
     topology.inherited.iter().any(is_spare)
-        && cgroup::cpu_quota(host).is_none_or(|quota| quota >= (cores.shards.len() + 1) as f64)
+        && cgroup::cpu_quota(host).is_none_or(|quota| quota >= (cores.serving.len() + 1) as f64)
 }
 
 /// Reports the backend that a node with `threads` cores would use, and for io_uring the locked memory.
@@ -166,21 +170,65 @@ fn direct_io(host: &Host, dir: &Path, requested: DirectIo) -> Outcome {
 /// Measures the disk of each directory when the iterator reaches it.
 pub(crate) fn measure_disks(host: &Host, settings: &Settings) -> impl Iterator<Item = Finding> {
     let direct_io = settings.direct_io;
-    mounts::storage_dirs(settings).into_iter().map(move |dir| {
+    let plan = cpus::core_plan(host, &cpus::topology(host), settings);
+    let shards = plan.map_or(0, |(plan, _)| plan.shards().len());
+    let journal_dirs = mounts::journal_dirs(settings).to_vec();
+    mounts::storage_dirs(settings).into_iter().flat_map(move |dir| {
+        let mut iops = None;
         let measure = |existing| DiskSpeed::measure(&host.path(existing), direct_io);
         let outcome = host.nearest_existing(&dir).and_then(|existing| match measure(existing) {
-            Ok(speed) => speed.assess(&dir),
+            Ok(speed) => {
+                iops = journal_dirs.contains(&dir).then(|| assess_iops(speed.iops, &dir, shards.div_ceil(journal_dirs.len())));
+                speed.assess(&dir)
+            }
             Err(error) => fail(format!(
                 "cannot write a test file for {}: {error}; check the permissions, the free space and the filesystem type",
                 dir.display()
             )),
         });
-        Finding::new("disk speed", outcome)
+        [Finding::new("disk speed", outcome)].into_iter().chain(iops.map(|outcome| Finding::new("disk IOPS", outcome)))
     })
 }
 
-/// The speed of a disk with one write in flight.
+/// Judges whether the `iops` of the disk of `dir` suffice for the journals of `shards`.
+pub(super) fn assess_iops(iops: u64, dir: &Path, shards: usize) -> Outcome {
+    let speed = format!("{}: {iops} small durable writes per second, with {PARALLEL_WRITES} in flight", dir.display());
+    let journal_iops = advised_journal_iops(iops);
+    match shards > sizing::shards_for_iops(u32::try_from(journal_iops).unwrap_or(u32::MAX), 1) {
+        true => {
+            warn(format!("{speed}. The journals of {shards} shards can reach this IOPS limit; {}", iops_remedy(iops)))
+        }
+        false => pass(speed),
+    }
+}
+
+/// Returns the small durable overwrites per second that `file` takes in parallel. Its first `bytes` are allocated.
+#[expect(clippy::disallowed_methods, reason = "a subcommand has no Io")]
+fn measure_iops(file: &File, block: &[u8], bytes: u64) -> io::Result<u64> {
+    let start = linux::now();
+    let blocks_per_writer = bytes / (BLOCK * PARALLEL_WRITES) as u64;
+    let write = |writer: u64| {
+        let mut writes = 0;
+        while linux::now().since(start) < MAX_TEST_TIME {
+            file.write_all_at(block, (writer * blocks_per_writer + writes % blocks_per_writer) * BLOCK as u64)?;
+            file.sync_data()?;
+            writes += 1;
+        }
+        Ok(writes)
+    };
+    let writes = std::thread::scope(|scope| {
+        let spawn = |writer| std::thread::Builder::new().spawn_scoped(scope, move || write(writer));
+        let threads = (0..PARALLEL_WRITES as u64).map(spawn).collect::<io::Result<Vec<_>>>()?;
+        threads.into_iter().map(|thread| thread.join().expect("a writer does not panic")).sum::<io::Result<u64>>()
+    })?;
+    Ok((writes as f64 / linux::now().since(start).as_secs_f64()) as u64)
+}
+
+/// The speed of a disk.
 pub(super) struct DiskSpeed {
+    /// Small durable writes per second, with many in flight.
+    pub(super) iops: u64,
+    /// With one write in flight.
     pub(super) mib_per_second: f64,
     /// The time of each small write and its flush, in ascending order. Never empty.
     pub(super) flushes: Vec<Duration>,
@@ -228,7 +276,7 @@ impl DiskSpeed {
             flushes.push(linux::now().since(before));
         }
         flushes.sort_unstable();
-        Ok(DiskSpeed { mib_per_second, flushes })
+        Ok(DiskSpeed { iops: measure_iops(&file, &chunk[..BLOCK], bytes)?, mib_per_second, flushes })
     }
 
     pub(super) fn assess(&self, dir: &Path) -> Outcome {

@@ -179,7 +179,7 @@ impl Machine {
     }
 
     fn default_shards(&self, flags: &str) -> Vec<usize> {
-        cpus::core_plan(&self.0, &cpus::topology(&self.0), &settings(flags)).unwrap().0.shards
+        cpus::core_plan(&self.0, &cpus::topology(&self.0), &settings(flags)).unwrap().0.serving
     }
 
     fn plan(&self, flags: &str) -> TuningPlan {
@@ -362,7 +362,7 @@ fn poor_choices_of_cores_are_reported() {
 #[test]
 fn slow_disks_are_reported() {
     for (flush_ms, mib_per_second, verdict) in [(1, 900.0, Pass), (12, 900.0, Warn), (1, 40.0, Warn)] {
-        let speed = DiskSpeed { mib_per_second, flushes: vec![Duration::from_millis(flush_ms)] };
+        let speed = DiskSpeed { iops: 0, mib_per_second, flushes: vec![Duration::from_millis(flush_ms)] };
         assert_eq!(speed.assess(Path::new("data")).unwrap().0, verdict);
     }
 }
@@ -476,8 +476,10 @@ fn failed_write_does_not_stop_the_others_and_revert_can_be_repeated() {
 /// Returns the CPUs of loadgen, and then each plan of `tune --measure` with its shards and its metadata CPU.
 fn measured_plans(machine: &Machine) -> Vec<String> {
     let found = candidates(&machine.0).unwrap();
-    let plans =
-        found.plans.iter().map(|it| format!("{}: {} {}", it.rule, CoreList(&it.measured.shards), it.measured.metadata));
+    let plans = found
+        .plans
+        .iter()
+        .map(|it| format!("{}: {} {}", it.rule, CoreList(&it.measured.serving), it.measured.metadata));
     [CoreList(&found.load_cpus).to_string()].into_iter().chain(plans).collect()
 }
 

@@ -37,6 +37,7 @@ impl TuningPlan {
             wanted => CorePlan::new(&topology, wanted, settings.metadata_cores.as_deref())?,
         };
         notes.extend(cpus::fit_shards(host, &topology, settings, &mut cores)?);
+        cpus::divide_cores(&topology, settings, None, &mut cores)?;
         let hardware = vec![format!(
             "CPUs {} (physical cores: {}, NUMA nodes: {})",
             CoreList(&host.permitted_cpus),
@@ -57,7 +58,7 @@ impl TuningPlan {
     }
 
     fn add_nic(&mut self, host: &Host, nic: &Device) {
-        let (queues, shards) = (nic.queues(host), self.cores.shards.len());
+        let (queues, shards) = (nic.queues(host), self.cores.serving.len());
         if queues.is_empty() {
             return self.describe("NIC", nic, "no queue IRQs found");
         }
@@ -169,7 +170,7 @@ fn spare_cpus(host: &Host, cores: &CorePlan, device: &Device) -> Vec<usize> {
     host.inherited_cpus
         .iter()
         .copied()
-        .filter(|cpu| !cores.shards.contains(cpu))
+        .filter(|cpu| !cores.serving.contains(cpu))
         .filter(is_near(host, device))
         .collect()
 }
@@ -178,7 +179,7 @@ fn spare_cpus(host: &Host, cores: &CorePlan, device: &Device) -> Vec<usize> {
 /// queues would slow only some of the shards, so they go to spare CPUs if there is one for each.
 pub(super) fn queue_cpus(host: &Host, cores: &CorePlan, nic: &Device, queues: usize) -> Vec<usize> {
     let (spare, is_near) = (spare_cpus(host, cores, nic), is_near(host, nic));
-    let mut shards = Vec::from_iter(BTreeSet::from_iter(cores.shards.iter().copied()));
+    let mut shards = Vec::from_iter(BTreeSet::from_iter(cores.serving.iter().copied()));
     shards.sort_by_key(|cpu| !is_near(cpu));
     let cpus = if queues < shards.len() && queues <= spare.len() { spare } else { shards };
     cpus.into_iter().cycle().take(queues).collect()

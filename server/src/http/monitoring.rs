@@ -99,7 +99,7 @@ impl Monitoring {
     }
 
     async fn page(self: &Arc<Self>, path: &str, query: &str) -> Response {
-        let (shared, shards) = (&self.config.shared, self.config.node.shards);
+        let shared = &self.config.shared;
         let probe = |is_healthy: bool, failure: &str| match is_healthy {
             true => plain(StatusCode::OK, "ok\n"),
             false => plain(StatusCode::SERVICE_UNAVAILABLE, format!("{failure}\n")),
@@ -109,16 +109,19 @@ impl Monitoring {
             "/costs" if wire::costs::ARE_COUNTED => plain(StatusCode::OK, wire::costs::report()),
             "/ready" => match wants_in_sync(query) {
                 None => plain(StatusCode::BAD_REQUEST, "expected /ready or /ready?in-sync=1\n"),
-                Some(_) if !is_ready(shared) => {
-                    probe(false, if shards > 0 { "not accepting produce requests" } else { "no quorum" })
-                }
+                Some(_) if !is_ready(shared) => probe(
+                    false,
+                    if self.config.node.shards > 0 { "not accepting produce requests" } else { "no quorum" },
+                ),
                 Some(wants_in_sync) => {
                     let is_checked = wants_in_sync && self.config.node.cluster.is_some();
                     let problem = is_checked.then(|| sync_problem(&shared.core_stats())).flatten();
                     probe(problem.is_none(), &problem.unwrap_or_default())
                 }
             },
-            "/live" => probe(is_live(shared, shards, linux::now()), "a core is stalled or has not started"),
+            "/live" => {
+                probe(is_live(shared, self.config.node.cores(), linux::now()), "a core is stalled or has not started")
+            }
             _ => plain(StatusCode::NOT_FOUND, "not found; the paths for monitoring are /metrics, /ready and /live\n"),
         }
     }

@@ -102,7 +102,7 @@ pub fn start(
 ) -> Result<Option<HttpPort>, String> {
     let node = Arc::new(LocalNode::new(config.clone(), cores));
     let weak = Arc::downgrade(&node);
-    config.shared.http_memory.on_growth(move || weak.upgrade().into_iter().for_each(|it| it.signal_shards()));
+    config.shared.http_memory.on_growth(move || weak.upgrade().into_iter().for_each(|it| it.signal_serving_cores()));
     let registry = config.node.is_broker().then(|| Registry::new(node.clone()));
     let listener = listen(settings.http)?;
     let registry_listener =

@@ -35,6 +35,7 @@ mod log;
 mod log_command;
 mod metrics;
 mod mirror;
+mod network_cores;
 mod node_stats;
 mod operations;
 mod oversized;

@@ -94,7 +94,17 @@ pub(in crate::node) async fn ask_leaders(
     origins: &[(PartitionId, LagOrigin)],
     unresponsive: &mut BTreeSet<i32>,
 ) -> Vec<Result<PartitionLag, ErrorCode>> {
-    core.shard().lag.ask_leaders(origins, core.io().now() + LEADER_TIMEOUT, unresponsive).await
+    let asked = origins.to_vec();
+    let mut skipped = unresponsive.clone();
+    let ask = async move |core: Core| {
+        let lags = core.shard().lag.ask_leaders(&asked, core.io().now() + LEADER_TIMEOUT, &mut skipped).await;
+        (lags, skipped)
+    };
+    let Some((lags, skipped)) = core.on_shard(ask).await else {
+        return vec![Err(ErrorCode::LeaderNotAvailable); origins.len()];
+    };
+    *unresponsive = skipped;
+    lags
 }
 
 /// Requests the positions of `group` from its coordinator on this broker. The request is sent before this function

@@ -10,9 +10,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use engine_coordinator::coordinator;
+use engine_coordinator::fetching::Observation;
 use engine_coordinator::fetching::Placeholders;
 use engine_coordinator::fetching::watch::{Marks, Slot, Watch};
-use engine_coordinator::fetching::{Observation, SessionCall, SessionReply};
 pub use engine_coordinator::sharing::partition::{Acknowledgement, AcquireMode, Acquired, RENEW, Span};
 use engine_metadata::metadata::remote::RemotePointer;
 use engine_metadata::metadata::{MetadataDelta, MetadataImage};
@@ -26,7 +26,7 @@ use wire::record::validate::RecordError;
 pub use crate::log::PartitionId;
 pub use crate::log::producers::state::ActiveProducer;
 
-/// A list with an entry for each partition of a produce request. A single entry needs no allocation.
+/// A list with an entry for each partition of a request. A single entry needs no allocation.
 pub type Parts<T> = SmallVec<[T; 1]>;
 
 /// A request to one shard, from a connection or from another core.
@@ -96,8 +96,6 @@ pub enum Request {
     ShareRelease(String, Option<u64>, SharePartitionIds),
     /// Drops the cached state of these share partitions, because their persisted state was changed elsewhere.
     ShareInvalidate(SharePartitionIds),
-    /// Uses one of the shard's fetch sessions for a connection of another core.
-    FetchSession(Box<SessionCall>),
     /// Reports the data directory and size of each of the shard's partitions.
     LogSizes,
     /// Asks the leader to make the disk space of these logs free without losing a record, for a replica that is near
@@ -115,9 +113,6 @@ pub enum Request {
     Disk(DiskRequest),
     /// Updates the shard's partitions to match this metadata image. Completes when it has been applied.
     Apply(Arc<MetadataImage>, Arc<MetadataDelta>),
-    /// Tells the shard to show this version of the cluster metadata to clients. Sent only after every shard has updated
-    /// its partitions to match it.
-    Publish(Arc<MetadataImage>),
     /// Shuts the shard down: writes all records to their segments, so that the next startup need not replay the
     /// journal.
     Stop,
@@ -130,7 +125,7 @@ pub enum Reply {
     Read(Vec<ReadPart>),
     /// One result and one observation per partition, in request order. A partition that this shard does not have gets
     /// no observation.
-    Fetch(Vec<ReadPart>, Vec<Option<Observation>>),
+    Fetch(Vec<ReadPart>, Parts<Option<Observation>>),
     /// A load has ended, or the deadline has passed.
     Await,
     /// One result per partition, in request order.
@@ -171,8 +166,6 @@ pub enum Reply {
     ShareAcknowledge(Vec<Result<(), ShareRejection>>),
     /// The share partitions were dropped and will be reloaded on next use.
     ShareInvalidate,
-    /// The result of the call.
-    FetchSession(SessionReply),
     /// One entry for each of the shard's partitions.
     LogSizes(Vec<LogSize>),
     /// For each partition, the offset below which its replicas will be able to free their segments. `None` if this
@@ -189,8 +182,6 @@ pub enum Reply {
     Disk(DiskReply),
     /// The shard has applied the metadata image.
     Apply,
-    /// The metadata image is now visible to clients.
-    Publish,
     /// The shard has stopped. True if the shutdown was clean, so that the next startup need not replay the journal.
     Stop(bool),
 }
@@ -202,6 +193,8 @@ pub struct LogSize {
     pub id: PartitionId,
     /// Size of the log, in bytes.
     pub bytes: u64,
+    /// The recent rate of the batches that this replica has taken from producers, in bytes per second.
+    pub produce_rate: u64,
     /// On a follower, the number of offsets by which it trails the high watermark last reported by the leader.
     pub offset_lag: i64,
     /// Index of the partition's data directory.
@@ -507,7 +500,7 @@ pub struct Watcher {
     /// Receives the changes.
     pub marks: Marks,
     /// The slot of each partition of the request, in request order.
-    pub slots: Vec<Slot>,
+    pub slots: Parts<Slot>,
 }
 
 /// The positions at which a fetch is about to read.

@@ -38,11 +38,12 @@ mod share_partitions;
 mod stats;
 pub mod storage;
 pub mod tiering;
+mod traffic;
 pub mod transaction_ends;
 mod upcalls;
 mod waiters;
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
@@ -52,14 +53,13 @@ use clock::SteadyClock;
 use context::ShardContext;
 use coordinator::Coordinators;
 use coordinator::markers::MarkerSender;
-use engine_coordinator::fetching::FetchSessions;
 use engine_metadata::metadata::image::LocalImage;
 use engine_metadata::metadata::partitions::NO_LEADER;
 use engine_metadata::metadata::{MetadataDelta, MetadataImage, Settings};
 use engine_runtime::io::local::{self, Notify};
 use engine_runtime::io::store::ObjectStore;
 use engine_runtime::io::{Class, Io, YieldBudget};
-use engine_runtime::limits::{FETCH_SESSION_EVICTION, MAX_CONCURRENT_REGEX_LOOKUPS, SegmentDescriptors};
+use engine_runtime::limits::{MAX_CONCURRENT_REGEX_LOOKUPS, SegmentDescriptors};
 use engine_runtime::memory::{CachePool, Class as Memory, MemoryBudget, Reservation};
 use exchange::Exchange;
 use fetch::Fetcher;
@@ -124,7 +124,6 @@ use crate::log::segment::trash::Trash;
 pub struct Shard {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
-    published: PublishedImage,
     /// The location of each partition's directory, as found at startup. A partition needs no entry if its location is
     /// implied: the broker has only one data directory, and the name is the usual `<topic>-<partition>`.
     found_dirs: RefCell<BTreeMap<PartitionId, FoundDir>>,
@@ -136,16 +135,12 @@ pub struct Shard {
     parked: ParkedBatches,
     /// Checks the schema ids of produced batches.
     pub schema_ids: SchemaIdValidator,
-    /// Gets each image that is published to this core.
-    pub image_observer: OnceCell<ImageObserver>,
     exchange: Rc<Exchange>,
     commit_timeouts: CommitTimeouts,
     purgatory: Rc<Purgatory>,
     apply_queue: Rc<ApplyQueue>,
     /// Memory reserved for the fixed overhead of each partition.
     partition_memory: RefCell<Reservation>,
-    /// The fetch sessions that this core's connections have created.
-    pub fetch_sessions: RefCell<FetchSessions>,
 
     /// Classifies disk errors, and keeps the startup reserve.
     // Services. Startup recovery calls the ones that are visible outside this module.
@@ -180,8 +175,6 @@ pub struct Shard {
     /// Reports changed partitions to the metrics.
     pub sampler: Rc<PartitionSampler>,
     validator: Rc<Validator>,
-    /// Validates the batches that this core's connections produce to other shards.
-    pub prevalidator: Rc<Prevalidator>,
     /// The progress of the mirrored partitions.
     pub mirror_reports: MirrorReports,
     log_resetter: Rc<LogResetter>,
@@ -194,9 +187,6 @@ pub struct Shard {
 /// If clients saw a newer version, their requests could reach a shard that does not know a new topic yet. A transaction
 /// could then complete without writing its marker to that topic.
 pub type PublishedImage = Rc<RefCell<LocalImage>>;
-
-/// A function that gets each published image.
-pub type ImageObserver = Box<dyn Fn(&Arc<MetadataImage>)>;
 
 /// Requests to other shards that are waiting to be put into the message queue between cores.
 #[derive(Default)]
@@ -223,8 +213,8 @@ pub struct ShardStart {
     pub image: Arc<MetadataImage>,
     /// `None` in single-node mode.
     pub replication: Option<ReplicationStart>,
-    /// The cluster metadata that is published to clients: the latest version that every shard has applied.
-    pub published: PublishedImage,
+    /// The core's prevalidator, with which the shard shares its decompression buffers.
+    pub prevalidator: Rc<Prevalidator>,
     /// This shard's index and the total number of shards.
     pub number: (usize, usize),
     /// The shard's journal, already started.
@@ -351,8 +341,7 @@ impl Shard {
         let truncator = Rc::new(Truncator::new(&context, &store, &housekeeper, &repairs));
         let stats = Rc::new(ProduceStats::new(&context));
         let sampler = Rc::new(PartitionSampler::new(&context, &store));
-        let validator = Rc::new(Validator::new(&context));
-        let prevalidator = Rc::new(Prevalidator::new(&context, &validator, &start.exchange));
+        let validator = start.prevalidator.validator.clone();
         let apply_queue = Rc::new(ApplyQueue::default());
         let dependencies = Dependencies {
             context: &context,
@@ -376,14 +365,7 @@ impl Shard {
         let log_resetter = Rc::new(LogResetter::new(&dependencies));
         let replication = start.replication.map(|start| Replication::new(start, &dependencies, &log_resetter));
         context.io.stats().dirs.journal.get_or_init(|| store.journal_disk.dir.clone());
-        let slots =
-            context.image().broker_values(&context.settings).number("max.incremental.fetch.session.cache.slots");
-        let slots = (slots as usize).div_ceil(context.shards);
-        let (budget, core_stats) = (context.memory_budget.clone(), context.io.stats().clone());
-        let fetch_sessions = FetchSessions::new(slots, FETCH_SESSION_EVICTION, budget, core_stats);
         Shard {
-            fetch_sessions: RefCell::new(fetch_sessions),
-            published: start.published,
             found_dirs: RefCell::new(start.found_dirs),
             outgoing: OutgoingRequests::default(),
             backpressure: Backpressure::default(),
@@ -391,7 +373,6 @@ impl Shard {
             slow_path: SlowPath::default(),
             parked: ParkedBatches::new(&context, &store, &health),
             schema_ids: SchemaIdValidator::new(&context),
-            image_observer: OnceCell::new(),
             exchange: start.exchange,
             commit_timeouts: CommitTimeouts::new(&context),
             mirror_reports: MirrorReports::new(&context),
@@ -424,7 +405,6 @@ impl Shard {
             stats,
             sampler,
             validator,
-            prevalidator,
             log_resetter,
             replication,
         }
@@ -436,8 +416,6 @@ impl Shard {
         let shard = self.clone();
         io.spawn(Class::Foreground, async move { shard.run_produce_queue().await });
         io.spawn(Class::Foreground, self.clone().run_slow_path());
-        io.spawn(Class::Foreground, self.prevalidator.clone().run());
-        io.spawn(Class::Foreground, self.prevalidator.clone().run_slow_path());
         let shard = self.clone();
         io.spawn(Class::Foreground, async move { shard.commit_timeouts.run().await });
         let shard = self.clone();
@@ -684,10 +662,6 @@ impl Shard {
             Request::AdoptionEffect(id, next) => {
                 reply.send(Reply::AdoptionEffect(self.remote.adoption_effect(id, &next)))
             }
-            Request::FetchSession(call) => {
-                let result = self.fetch_sessions.borrow_mut().serve(io.now(), *call);
-                reply.send(Reply::FetchSession(result));
-            }
             Request::LogSizes => {
                 let shard = self.clone();
                 io.spawn(Class::Foreground, async move { reply.send(Reply::LogSizes(shard.moves.log_sizes().await)) });
@@ -713,15 +687,6 @@ impl Shard {
                 });
             }
             Request::Apply(image, delta) => self.apply_queue.push((image, delta), reply),
-            Request::Publish(image) => {
-                assert!(
-                    image.offset <= self.context.image.borrow().offset,
-                    "a metadata image must be applied before it is published"
-                );
-                self.image_observer.get().inspect(|observe| observe(&image));
-                *self.published.borrow_mut() = image.into();
-                reply.send(Reply::Publish);
-            }
             Request::Stop => {
                 let shard = self.clone();
                 io.spawn(Class::Foreground, async move {
@@ -766,11 +731,6 @@ impl Shard {
     /// Returns the notification that this shard has applied a metadata image.
     pub fn applied_images(&self) -> &Notify {
         &self.remote.applied
-    }
-
-    /// Returns the node's count of the events that can end a transaction.
-    pub fn transaction_ends(&self) -> &TransactionEnds {
-        &self.context.transaction_ends
     }
 
     /// Returns the number of watchers of this shard's logs. Visits every partition.
@@ -820,7 +780,6 @@ impl Shard {
         }
         self.coordinators.sample_limits();
         self.store.producers.sample_limits(|id| self.context.partition_name(id));
-        self.fetch_sessions.borrow().sample_limits(self.context.io.now());
         self.shares.sample_limits();
         stats.journal.files.set(self.context.journal.files_in_use() as i64);
         self.scrubber.count_corruption();

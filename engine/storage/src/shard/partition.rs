@@ -35,6 +35,7 @@ use super::replica_state::{Replicated, view};
 use super::role::LeaderState;
 use super::sample::SampleState;
 use super::storage::data_dirs::DirAssignment;
+use super::traffic::TrafficMeter;
 use super::waiters::{CommitWaiters, Waiter};
 use crate::log::journal::Journal;
 use crate::log::partition::SharedLog;
@@ -54,6 +55,7 @@ pub(crate) struct Partition {
     /// Replication state. `None` in single-node mode and during startup.
     pub(super) replicated: Option<Box<Replicated>>,
     pub(super) sample_state: SampleState,
+    pub(super) traffic: TrafficMeter,
     data_dir: DirAssignment,
     role: LeaderState,
     rules: TopicRules,
@@ -217,6 +219,7 @@ impl Partition {
             log: Rc::new(RefCell::new(log)),
             replicated: None,
             sample_state: SampleState::default(),
+            traffic: TrafficMeter::default(),
             data_dir,
             role: LeaderState::new(memory),
             rules: TopicRules::default(),

@@ -107,7 +107,7 @@ pub async fn describe_dirs(broker: &Rc<Broker>, context: &RequestContext) -> Res
     let mut by_dir: Vec<BTreeMap<&str, Vec<DescribeLogDirsPartition>>> = vec![BTreeMap::new(); paths.len()];
     for sizes in sizes {
         let Some(Reply::LogSizes(sizes)) = sizes.await else { return Err(ConnectionError::Stopping) };
-        for LogSize { id, bytes, offset_lag, data_dir, copy } in sizes {
+        for LogSize { id, bytes, offset_lag, data_dir, copy, .. } in sizes {
             yield_budget.spend(1).await;
             let Some(topic) = image.topics.get(&id.topic_id) else { continue };
             if request.topics.is_none() || wanted.get(&*topic.name).is_some_and(|all| all.contains(&id.partition)) {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use engine::node::Contact;
 use engine_control::controller::request::NewTopic;
 use engine_control::controller::{ControllerReply, ControllerRequest, topics as topic_rules};
 use engine_coordinator::coordinator::CoordinatorKind;
@@ -53,11 +54,11 @@ const REPLICA_BYTES: usize = 32;
 /// If the request is malformed, or this broker knows that its metadata is stale.
 pub async fn metadata(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: MetadataRequest<'_> = context.decode()?;
+    let contact = broker.core.wait_for_failover(crate::limits::METADATA_FAILOVER_WAIT).await;
     // Close the connection, because clients keep using any broker that responds at all.
-    if broker.core.has_stale_metadata() {
+    if contact == Contact::Stale {
         return Err(ConnectionError::StaleMetadata);
     }
-    broker.core.wait_for_failover(crate::limits::METADATA_FAILOVER_WAIT).await;
     let image = broker.image();
     let requested = request.topics.as_deref().filter(|topics| context.version > 0 || !topics.is_empty());
     let yield_budget = YieldBudget::new(broker.io());
@@ -111,7 +112,7 @@ pub async fn metadata(broker: &Rc<Broker>, context: &RequestContext) -> Result<R
         };
     }
     // Leadership may have moved while this broker is isolated. Report no leader, so that clients try another broker.
-    if broker.core.is_isolated() {
+    if contact == Contact::Isolated {
         for partition in topics
             .iter_mut()
             .flat_map(|topic| &mut topic.partitions)

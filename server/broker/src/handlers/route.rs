@@ -4,7 +4,7 @@
 
 use engine_metadata::metadata::image::{MetadataImage, Topic};
 use engine_metadata::metadata::partitions::PartitionState;
-use engine_storage::shard::message::{PartitionId, Reply, Request};
+use engine_storage::shard::message::{PartitionId, Parts, Reply, Request};
 use wire::protocol::messages::{fetch, produce, share_acknowledge, share_fetch};
 use wire::protocol::{ErrorCode, Str, Uuid};
 
@@ -83,7 +83,7 @@ pub fn find_anywhere(image: &MetadataImage, topic: &str, partition: i32) -> Resu
 /// one message.
 pub struct FanOut<'b, T> {
     broker: &'b Broker,
-    groups: Vec<ShardParts<T>>,
+    groups: Parts<ShardParts<T>>,
 }
 
 /// The per-partition entries of a request whose partitions are owned by the same shard (core).
@@ -91,7 +91,7 @@ pub struct ShardParts<T> {
     /// Index of the shard (core) that owns these partitions.
     pub shard: usize,
     /// For each entry of `parts`, its index among all partitions of the original request.
-    pub positions: Vec<usize>,
+    pub positions: Parts<usize>,
     /// The request's entry for each partition, in request order.
     pub parts: Vec<T>,
 }
@@ -111,7 +111,7 @@ pub(crate) use results;
 impl<'b, T> FanOut<'b, T> {
     /// Creates an empty `FanOut`, which groups a request's partitions by the core that owns them.
     pub fn new(broker: &'b Broker) -> FanOut<'b, T> {
-        FanOut { broker, groups: Vec::new() }
+        FanOut { broker, groups: Parts::new() }
     }
 
     /// Adds `part`, the request's entry for partition `id`, to the message for the core that owns the partition.
@@ -127,11 +127,11 @@ impl<'b, T> FanOut<'b, T> {
             group.parts.push(part);
             return;
         }
-        self.groups.push(ShardParts { shard, positions: vec![position], parts: vec![part] });
+        self.groups.push(ShardParts { shard, positions: [position].into(), parts: vec![part] });
     }
 
     /// Returns the request's per-partition entries, grouped by the core that owns the partition.
-    pub fn into_groups(self) -> Vec<ShardParts<T>> {
+    pub fn into_groups(self) -> Parts<ShardParts<T>> {
         self.groups
     }
 

@@ -25,8 +25,8 @@ use engine_metadata::metadata::image::{LocalImage, MetadataImage};
 use engine_runtime::io::local::Receiver;
 use engine_runtime::io::{Instant, YieldBudget};
 use engine_storage::shard::message::{
-    Acknowledgement, AcquireMode, PartitionId, RENEW, ReadPositions, Reply, Request, ShareAcknowledge, ShareAcquire,
-    ShareAcquired, ShareObservation, SharePartitionIds, ShareRejection, Span, Watcher,
+    Acknowledgement, AcquireMode, PartitionId, Parts, RENEW, ReadPositions, Reply, Request, ShareAcknowledge,
+    ShareAcquire, ShareAcquired, ShareObservation, SharePartitionIds, ShareRejection, Span, Watcher,
 };
 use wire::protocol::messages::share_acknowledge::{
     self, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareAcknowledgeTopicResponse,
@@ -202,7 +202,7 @@ type AckResult = (Key, Result<(), ShareRejection>);
 /// Share acknowledgements that have been sent to the cores that own their partitions and await replies.
 struct PendingAcks {
     results: Vec<AckResult>,
-    in_flight: Vec<(Vec<usize>, Receiver<Reply>)>,
+    in_flight: Vec<(Parts<usize>, Receiver<Reply>)>,
 }
 
 impl PendingAcks {
@@ -407,7 +407,7 @@ impl<'a> InFlightShareFetch<'a> {
     }
 
     /// Returns by shard the values that `select` picks, out of the partitions that were found.
-    fn by_shard<T>(&self, select: impl Fn(PartitionId, &PartitionFetch) -> Option<T>) -> Vec<ShardParts<T>> {
+    fn by_shard<T>(&self, select: impl Fn(PartitionId, &PartitionFetch) -> Option<T>) -> Parts<ShardParts<T>> {
         let mut fan_out = FanOut::new(self.broker);
         for (position, part) in self.parts.iter().enumerate() {
             if let Some((id, selected)) = part.id.ok().and_then(|id| Some((id, select(id, part)?))) {
@@ -724,7 +724,7 @@ pub async fn acknowledge(broker: &Rc<Broker>, context: &RequestContext) -> Resul
 
 /// Converts a per-core connection id to one that is unique across the broker.
 fn global_connection_id(broker: &Broker, number: u64) -> u64 {
-    number * broker.core.shards() as u64 + broker.io().core() as u64
+    number * broker.config.node.serving_cores() as u64 + broker.io().core() as u64
 }
 
 /// Closes a share session and releases the records that its member has acquired.

@@ -37,6 +37,12 @@ fn cores(text: &mut Renderer<'_>, node: &Node) {
     for (index, cpu) in node.cpus.iter().enumerate() {
         text.sample(name, &labels(&[("core", &index.to_string())]), cpu);
     }
+    let name = "corelog_core_role";
+    text.family(name, "gauge", "Always 1. The role of each core is shard, network or metadata.");
+    for report in &reports {
+        let other = if report.is_network { "network" } else { "metadata" };
+        text.sample(name, &labelled(report, &[("role", if report.is_shard { "shard" } else { other })]), 1);
+    }
     let families: [(_, _, _, CoreValueOf); 6] = [
         (
             "corelog_core_busy_seconds_total",
@@ -68,13 +74,13 @@ fn cores(text: &mut Renderer<'_>, node: &Node) {
     let help = "Produced batches and other requests that each core passed to its own shard (local) or to the shard of \
                 another core (remote).";
     text.family(name, "counter", help);
-    for report in reports.iter().filter(|report| report.is_shard) {
+    for report in reports.iter().filter(|report| report.is_shard || report.is_network) {
         text.sample(name, &labelled(report, &[("target", "local")]), report.routed_locally);
         text.sample(name, &labelled(report, &[("target", "remote")]), report.routed_remotely);
     }
     let name = "corelog_core_decompressed_bytes_total";
     text.family(name, "counter", "Bytes that each core has decompressed to validate produced batches.");
-    for (report, stats) in reports.iter().zip(text.cores).filter(|(report, _)| report.is_shard) {
+    for (report, stats) in reports.iter().zip(text.cores).filter(|(report, _)| report.is_shard || report.is_network) {
         text.sample(name, &labelled(report, &[]), stats.decompressed_bytes.get());
     }
 }
@@ -113,6 +119,16 @@ fn io_schedulers(text: &mut Renderer<'_>) {
     for cores in disks.values() {
         let bytes = cores.iter().map(|core| core.window_bytes.get()).max().unwrap_or(0);
         text.sample(name, &labels(&[("dir", &cores[0].dir.to_string_lossy())]), bytes);
+    }
+    let name = "corelog_io_iops_limit";
+    text.family(
+        name,
+        "gauge",
+        "Durable writes per second at which each disk limits the broker, or 0 if it does not now.",
+    );
+    for cores in disks.values() {
+        let iops = cores.iter().map(|core| core.iops_limit.get()).max().unwrap_or(0);
+        text.sample(name, &labels(&[("dir", &cores[0].dir.to_string_lossy())]), iops);
     }
     let families: [(_, _, WorkValueOf); 2] = [
         ("corelog_io_bytes_total", "Bytes that each class of background work has read, written or freed.", |work| {

@@ -163,6 +163,7 @@ impl Reading {
                 core: now.core,
                 cpu: now.cpu,
                 is_shard: now.is_shard,
+                is_network: now.is_network,
                 busy_share: (measured_us > 0).then(|| (busy_us as f64 / measured_us as f64).min(1.0)),
                 longest_task_us: now.longest_task_us,
                 partitions: now.partitions,

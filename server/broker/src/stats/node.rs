@@ -9,7 +9,7 @@ use engine_runtime::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, Fu
 
 use super::report::{CoreReport, DirReport, DiskReport, Latencies, ProducerMemoryReport, StorageFaults};
 
-/// Returns a report for each of `cores`. The first `shards` of them are shards.
+/// Returns a report for each of `cores`. The first `shards` of them are shards, and the last is the metadata core.
 pub(crate) fn core_reports(cores: &[Arc<CoreStats>], cpus: &[usize], shards: usize) -> Vec<CoreReport> {
     let report = |(core, stats): (usize, &Arc<CoreStats>)| {
         let sum = |select: fn(&ApiStats) -> &Counter| stats.apis.iter().map(|api| select(api).get()).sum();
@@ -17,6 +17,7 @@ pub(crate) fn core_reports(cores: &[Arc<CoreStats>], cpus: &[usize], shards: usi
             core,
             cpu: cpus.get(core).copied(),
             is_shard: core < shards,
+            is_network: (shards..cores.len() - 1).contains(&core),
             busy_us: stats.busy_ns.get() / 1_000,
             measured_at_us: stats.heartbeat_ns.get() / 1_000,
             longest_task_us: stats.longest_run_ns.get() as u64 / 1_000,
@@ -72,6 +73,7 @@ pub(crate) fn disk_reports(cores: &[Arc<CoreStats>]) -> Vec<DiskReport> {
         report.durable_bytes += disk.durable_bytes.get();
         report.durable_us += disk.durable_ns.get() / 1_000;
         report.unloaded_us += disk.unloaded_ns.get() / 1_000;
+        report.iops_limit = report.iops_limit.max(Some(disk.iops_limit.get() as u64).filter(|iops| *iops > 0));
         report.busy_us.push(disk.busy_ns.get() / 1_000);
     }
     reports.into_values().collect()

@@ -34,7 +34,7 @@ pub struct NodeStats {
     pub start_time_ms: i64,
     /// The time of the report on the broker's monotonic clock, in milliseconds.
     pub clock_ms: u64,
-    /// The shards in order, then the metadata core.
+    /// The shards in order, then any network cores, then the metadata core.
     pub cores: Vec<CoreReport>,
     /// The data directories in the configured order, then any separate journal directories.
     pub dirs: Vec<DirReport>,
@@ -110,8 +110,10 @@ pub struct CoreReport {
     pub core: usize,
     /// The CPU to which the core is pinned.
     pub cpu: Option<usize>,
-    /// False for the metadata core.
+    /// True if the core owns partitions.
     pub is_shard: bool,
+    /// True if the core only serves connections. The core without either role is the metadata core.
+    pub is_network: bool,
     /// The core's CPU time without busy-polling, in microseconds.
     pub busy_us: u64,
     /// When `busy_us` was measured, in microseconds on the broker's monotonic clock.
@@ -172,6 +174,8 @@ pub struct DiskReport {
     pub unloaded_us: u64,
     /// For each shard that uses the filesystem, the time in which it had a durable write in flight, in microseconds.
     pub busy_us: Vec<u64>,
+    /// The durable writes per second at which the disk limits the broker. `None` unless it does so now.
+    pub iops_limit: Option<u64>,
 }
 
 /// The statistics of one topic on one broker.

@@ -230,8 +230,11 @@ pub struct CoreUsage {
     pub core: usize,
     /// The CPU to which the core is pinned.
     pub cpu: Option<usize>,
-    /// False for the metadata core.
+    /// True if the core owns partitions.
     pub is_shard: bool,
+    /// True if the core only serves connections. The core without either role is the metadata core.
+    #[serde(default)]
+    pub is_network: bool,
     /// From 0 to 1, without busy-polling. Null if the core has not measured it recently.
     pub busy_share: Option<f64>,
     /// An upper limit for the longest step of a task in the last minute.

@@ -92,6 +92,8 @@ pub(in crate::admin) struct NodeFacts {
     pub faults: StorageFaults,
     pub producer_memory: ProducerMemoryReport,
     pub stalled_cores: Vec<usize>,
+    /// A directory on each disk that is at its IOPS limit, and that limit.
+    pub iops_limits: Vec<(String, u64)>,
     pub dirs: Vec<DirFacts>,
 }
 

@@ -79,6 +79,7 @@ pub(crate) enum Cause {
     MirrorFailing,
 
     DiskNearlyFull,
+    DiskAtIopsLimit,
     NodeDecommissioning,
     NodeDecommissioned,
     NodeDrained,

@@ -372,6 +372,7 @@ impl<'c> Survey<'c> {
             if let Some(stats) = self.note(&format!("The statistics of node {id}"), stats) {
                 let node = self.facts.nodes.entry(id).or_default();
                 node.faults = stats.faults;
+                node.iops_limits = stats.disks.into_iter().filter_map(|it| Some((it.path, it.iops_limit?))).collect();
                 node.producer_memory = stats.producer_memory;
                 node.expects_vote = stats.is_vote_missing;
                 node.stalled_cores = stats.unresponsive_cores;

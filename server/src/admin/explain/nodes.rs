@@ -1,5 +1,7 @@
 //! The rules for nodes and for the controller quorum.
 
+use corelog_broker::iops_monitor::iops_remedy;
+
 use super::command::{Command, Subject};
 use super::facts::{Controller, DirFacts, Facts, NodeFacts, NodeState};
 use super::finding::{Cause, Finding};
@@ -91,6 +93,7 @@ pub(super) fn diagnose(facts: &Facts, id: i32) -> Vec<Finding> {
         node.drain(),
         node.corruption(),
         node.uploads(),
+        node.iops_limit(),
         dead_letters(facts, id),
         producers(facts, id),
         missing_authorizer(facts, id),
@@ -442,6 +445,16 @@ impl Node<'_> {
             }),
         };
         offline.chain(finding).collect()
+    }
+
+    fn iops_limit(&self) -> Option<Finding> {
+        let (dir, iops) = self.state.iops_limits.first()?;
+        let summary = format!("A disk of node {} is at its IOPS limit, so producers wait longer.", self.id);
+        let finding = Finding::new(Cause::DiskAtIopsLimit, summary)
+            .detail(format!("The disk of {dir} completes {} small durable writes per second.", number(*iops)))
+            .detail("A request costs one write on each shard that it reaches, so fewer shards need fewer writes.")
+            .step(iops_remedy(*iops), None);
+        Some(finding)
     }
 
     fn corruption(&self) -> Option<Finding> {

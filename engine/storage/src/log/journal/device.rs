@@ -22,7 +22,7 @@ use std::task::Waker;
 use std::time::Duration;
 
 pub(crate) use background::BackgroundWrite;
-use bypass::{BypassControl, Totals};
+use bypass::{BypassControl, CONGESTED_SLOWDOWN, Totals};
 use engine_runtime::io::Instant;
 use engine_runtime::io::local::{Sender, oneshot};
 use engine_runtime::stats::DiskStats;
@@ -33,6 +33,8 @@ use window::Samples;
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a shard relies on the last decision about the bypass that it has seen.
 const DECISION_LIFETIME: Duration = Duration::from_secs(1);
+/// On a fast device, a shorter time may be due to the CPU alone.
+const MIN_CONGESTED_WRITE_TIME: Duration = Duration::from_millis(2);
 
 /// Maximum number of small direct writes that a shard has in flight on a device. The other logs collect more batches
 /// meanwhile. Without a limit, they would all write at once, each with a fraction of its backlog.
@@ -179,6 +181,12 @@ impl Device {
     /// Returns true if busy logs may bypass the journals on this device.
     pub(crate) fn allows_bypass(&self, now: Instant) -> bool {
         self.0.min_load_percent == 0 || now < self.0.allows_bypass_until.get()
+    }
+
+    /// Returns true if journal writes that take `write_time` spend most of it in the device's queue.
+    pub(crate) fn is_congested(&self, write_time: Duration) -> bool {
+        let unloaded_seconds = self.0.unloaded.get()[DurableWrite::Journal as usize].per_write;
+        write_time >= MIN_CONGESTED_WRITE_TIME && write_time.as_secs_f64() >= CONGESTED_SLOWDOWN * unloaded_seconds
     }
 
     /// Returns true if batches can leave the journal on `journal` for this device without waiting for a slower disk.

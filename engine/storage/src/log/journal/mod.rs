@@ -601,9 +601,12 @@ impl Journal {
     }
 
     /// Holds a small commit group back while another write is in flight, until a write completes or half the time of a
-    /// write has passed. Otherwise groups would shrink as the same load is spread over more cores.
+    /// write has passed. Otherwise groups would shrink as the same load is spread over more cores. On a congested
+    /// device, a second small write would only lengthen the queue, so the group waits for the completion.
     async fn pace(&self) {
-        let (oldest_write, delay) = (self.state.borrow().first_in_flight, self.state.borrow().write_time / 2);
+        let oldest_write = self.state.borrow().first_in_flight;
+        let write_time = self.state.borrow().write_time;
+        let delay = if self.config.device.is_congested(write_time) { 4 * write_time } else { write_time / 2 };
         let is_due = || {
             let state = self.state.borrow();
             let has_completed = state.in_flight.is_empty() || state.first_in_flight > oldest_write;

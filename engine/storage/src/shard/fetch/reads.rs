@@ -18,7 +18,7 @@ use crate::log::partition::SharedLog;
 use crate::log::partition::gaps;
 use crate::log::partition::reader::{self, ReadBounds, ReadOutcome, WaitPolicy};
 use crate::log::producers::aborted;
-use crate::shard::message::{EpochEnd, EpochEndResult, LogStateRequest, Read, ReadFrom, ReadPart, Watcher};
+use crate::shard::message::{EpochEnd, EpochEndResult, LogStateRequest, Parts, Read, ReadFrom, ReadPart, Watcher};
 
 /// Maximum number of misses in one fetch. A miss is a wasted partition read: not even its first batch fits into the
 /// rest of the response. Once the limit is reached, the remaining partitions return no records.
@@ -36,7 +36,7 @@ impl Fetcher {
         &self,
         read: Read,
         watcher: Watcher,
-    ) -> (Vec<ReadPart>, Vec<Option<Observation>>) {
+    ) -> (Vec<ReadPart>, Parts<Option<Observation>>) {
         assert_eq!(read.parts.len(), watcher.slots.len(), "every partition of a fetch must have a slot");
         let watch = |(from, slot): (&ReadFrom, &_)| {
             let partitions = self.context.partitions.borrow();
@@ -44,7 +44,12 @@ impl Fetcher {
             let watch = partition.watch(&watcher.marks, *slot, read.read_committed);
             Some((watch, partition.reports_all_changes(read.read_committed)))
         };
-        let watches = YieldBudget::new(&self.context.io).map(read.parts.iter().zip(&watcher.slots), watch).await;
+        let yield_budget = YieldBudget::new(&self.context.io);
+        let mut watches = Parts::with_capacity(read.parts.len());
+        for part in read.parts.iter().zip(&watcher.slots) {
+            yield_budget.spend(1).await;
+            watches.push(watch(part));
+        }
         let parts = self.read(read).await;
         let observe = |(watch, part): (Option<_>, &ReadPart)| {
             let (watch, reports_all_changes) = watch?;

@@ -452,7 +452,15 @@ impl Moves {
                 - pending_move.copied_end.clamp(log.log_start_offset(), log.log_end_offset()),
         });
         let offset_lag = partition.replicated.as_ref().map_or(0, |it| it.lag(&log));
-        Some(LogSize { id, bytes: log.size_bytes(), offset_lag, data_dir: partition.data_dir().number(), copy })
+        let produce_rate = partition.traffic.rate(self.context.io.coarse_now());
+        Some(LogSize {
+            id,
+            bytes: log.size_bytes(),
+            produce_rate,
+            offset_lag,
+            data_dir: partition.data_dir().number(),
+            copy,
+        })
     }
 
     /// Returns the size of each of the shard's partitions, including records that are still only in the journal.

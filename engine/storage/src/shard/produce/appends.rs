@@ -159,6 +159,7 @@ impl Shard {
         let outcome = partition.append(&self.context.journal, validated, part.guard, batch.expected_end.as_deref());
         if matches!(outcome, AppendOutcome::Appended(..)) {
             partition.data_dir().consume_quota(size);
+            partition.traffic.add(self.context.io.coarse_now(), size);
             self.records_appended(partition);
         }
         match outcome {

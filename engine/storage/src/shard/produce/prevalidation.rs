@@ -18,20 +18,21 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
+use std::sync::Arc;
 
-use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::configs::effective::TopicConfigResolver;
 use engine_metadata::metadata::image::Topic;
+use engine_metadata::metadata::{MetadataImage, Settings};
 use engine_runtime::io::local::Notify;
-use engine_runtime::io::{BYTES_PER_COST, TIME_SLICE, YieldBudget};
-use engine_runtime::memory::Class;
+use engine_runtime::io::{self, BYTES_PER_COST, Io, TIME_SLICE, YieldBudget};
+use engine_runtime::memory::{Class, MemoryBudget};
 use wire::protocol::{ErrorCode, Uuid};
 use wire::record::{Checked, TopicRules};
 
 use super::oversized;
 use super::slow_path::{BatchCounts, SlowBatch, SlowPath, Stage};
 use super::validator::{Outcome, Validator};
-use crate::shard::context::ShardContext;
+use crate::shard::PublishedImage;
 use crate::shard::exchange::{Exchange, MAX_IDLE_CAPACITY, Prevalidation, ProduceBatch};
 use crate::shard::message::Origin;
 use crate::shard::partition::{BatchRules, PartitionName, is_compressed, topic_rules};
@@ -53,8 +54,10 @@ struct RulesCache {
 
 /// The batches that this core has received for the partitions of other shards.
 pub struct Prevalidator {
-    context: Rc<ShardContext>,
-    validator: Rc<Validator>,
+    settings: Arc<Settings>,
+    image: PublishedImage,
+    /// The core's shard, if it has one, uses the same validator.
+    pub(in crate::shard) validator: Rc<Validator>,
     exchange: Rc<Exchange>,
     queue: RefCell<VecDeque<ProduceBatch>>,
     notify: Notify,
@@ -67,14 +70,18 @@ pub struct Prevalidator {
 }
 
 impl Prevalidator {
-    pub(in crate::shard) fn new(
-        context: &Rc<ShardContext>,
-        validator: &Rc<Validator>,
+    /// Creates the prevalidator of a core, which takes the rules from `image`.
+    pub fn new(
+        io: &Io,
+        memory_budget: &MemoryBudget,
+        settings: &Arc<Settings>,
+        image: &PublishedImage,
         exchange: &Rc<Exchange>,
     ) -> Prevalidator {
         Prevalidator {
-            context: context.clone(),
-            validator: validator.clone(),
+            settings: settings.clone(),
+            image: image.clone(),
+            validator: Rc::new(Validator::new(io, memory_budget)),
             exchange: exchange.clone(),
             queue: RefCell::default(),
             notify: Notify::default(),
@@ -83,6 +90,12 @@ impl Prevalidator {
             cache: RefCell::default(),
             unspent_cost: Cell::new(0),
         }
+    }
+
+    /// Starts the prevalidator's tasks.
+    pub fn start(self: &Rc<Self>) {
+        self.validator.io.spawn(io::Class::Foreground, self.clone().run());
+        self.validator.io.spawn(io::Class::Foreground, self.clone().run_slow_path());
     }
 
     /// Returns true if a batch for another shard must go through [`Prevalidator::enqueue`]: it is worth validating
@@ -103,8 +116,8 @@ impl Prevalidator {
     }
 
     /// Task that validates the queued batches. Never returns.
-    pub(in crate::shard) async fn run(self: Rc<Self>) {
-        let yield_budget = YieldBudget::new(&self.context.io);
+    async fn run(self: Rc<Self>) {
+        let yield_budget = YieldBudget::new(&self.validator.io);
         loop {
             let batch = self.notify.wait_until(|| self.queue.borrow_mut().pop_front()).await;
             yield_budget.spend(1 + batch.part.records.len() / BYTES_PER_COST).await;
@@ -126,7 +139,7 @@ impl Prevalidator {
             self.forward(batch);
             return 0;
         };
-        let now_ms = self.context.io.wall_clock_ms();
+        let now_ms = self.validator.io.wall_clock_ms();
         let outcome = if rules.is_cheap_to_validate(&batch.part) {
             self.validator.check_cheap(rules, &batch, now_ms)
         } else if self.slow_path.unfinished.contains_origin(batch.origin) {
@@ -149,8 +162,8 @@ impl Prevalidator {
     }
 
     /// Task that validates the batches that take longer than a time slice. Never returns.
-    pub(in crate::shard) async fn run_slow_path(self: Rc<Self>) {
-        let io = &self.context.io;
+    async fn run_slow_path(self: Rc<Self>) {
+        let io = &self.validator.io;
         let yield_budget = YieldBudget::new(io);
         let mut last = Origin::default();
         loop {
@@ -182,15 +195,15 @@ impl Prevalidator {
 
     /// Returns the rules with which this core validates `batch`, or `None` if the owner has to validate it.
     fn rules_for(&self, batch: &ProduceBatch) -> Option<BatchRules> {
-        let budget = &self.context.memory_budget;
+        let budget = &self.validator.memory_budget;
         let records = &batch.part.records;
         if !is_worth_validating(batch) || records.len() > budget.oversized_bytes() {
             return None;
         }
         let id = batch.part.id;
-        let image = self.context.image.borrow();
+        let image = self.image.borrow();
         let topic = image.topics.get(&id.topic_id)?;
-        if topic.partitions.get(id.partition as usize)?.leader != self.context.settings.node_id {
+        if topic.partitions.get(id.partition as usize)?.leader != self.settings.node_id {
             return None;
         }
         let rules = BatchRules {
@@ -215,7 +228,7 @@ impl Prevalidator {
             return None;
         }
         self.unspent_cost.update(|cost| cost + RESOLUTION_COST);
-        let config = TopicConfigResolver::new(image.broker_values(&self.context.settings)).resolve(&topic.configs);
+        let config = TopicConfigResolver::new(image.broker_values(&self.settings)).resolve(&topic.configs);
         Some(cache.rules.entry(key).or_insert(topic_rules(&config)).clone())
     }
 
@@ -226,7 +239,7 @@ impl Prevalidator {
         }
         let bytes = outcome.verdict.as_ref().map_or(0, Checked::recompressed_bytes);
         if bytes > 0 {
-            let Some(memory) = self.context.memory_budget.try_reserve(Class::Requests, bytes) else { return };
+            let Some(memory) = self.validator.memory_budget.try_reserve(Class::Requests, bytes) else { return };
             self.exchange.hold(batch.reply_to, memory);
         }
         batch.prevalidation = Some(Box::new(Prevalidation::Verdict(outcome.rules, outcome.verdict)));

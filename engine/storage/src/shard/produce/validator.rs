@@ -7,17 +7,16 @@
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
-use std::rc::Rc;
 use std::time::Duration;
 
 use engine_runtime::io::local::{FifoLock, Sender};
 use engine_runtime::io::{BYTES_PER_COST, Instant, Io, YieldBudget};
 use engine_runtime::limits::MAX_OVERSIZED_TURN;
+use engine_runtime::memory::MemoryBudget;
 use futures_lite::future;
 use wire::record::{Checked, Rejected, Scratch, TopicRules, ValidationLimits, check_yielding};
 
 use super::oversized;
-use crate::shard::context::ShardContext;
 use crate::shard::exchange::ProduceBatch;
 use crate::shard::partition::BatchRules;
 
@@ -61,16 +60,18 @@ pub(super) struct Unfinished(PendingValidation);
 
 /// The decompression buffers of one core.
 pub(crate) struct Validator {
-    context: Rc<ShardContext>,
+    pub(super) io: Io,
+    pub(super) memory_budget: MemoryBudget,
     scratch: RefCell<Scratch>,
     slow_scratch: RefCell<Scratch>,
     slow_turn: FifoLock,
 }
 
 impl Validator {
-    pub(crate) fn new(context: &Rc<ShardContext>) -> Validator {
+    pub(super) fn new(io: &Io, memory_budget: &MemoryBudget) -> Validator {
         Validator {
-            context: context.clone(),
+            io: io.clone(),
+            memory_budget: memory_budget.clone(),
             scratch: RefCell::default(),
             slow_scratch: RefCell::default(),
             slow_turn: FifoLock::default(),
@@ -91,8 +92,8 @@ impl Validator {
         batch: &ProduceBatch,
         now_ms: i64,
     ) -> Result<Outcome, Unfinished> {
-        let limits = oversized::ordinary_limits(&self.context.memory_budget);
-        let mut pending = start(&self.context.io, rules, batch, now_ms, self.scratch.take(), limits);
+        let limits = oversized::ordinary_limits(&self.memory_budget);
+        let mut pending = start(&self.io, rules, batch, now_ms, self.scratch.take(), limits);
         let Some((outcome, scratch)) = future::poll_once(&mut pending).await else { return Err(Unfinished(pending)) };
         self.scratch.replace(scratch);
         Ok(outcome)
@@ -106,8 +107,8 @@ impl Validator {
     /// Waits until the core has no slow validation, and starts one.
     pub(super) async fn start_slow(&self, rules: BatchRules, batch: &ProduceBatch) -> SlowValidation {
         let turn = self.slow_turn.lock().await;
-        let io = &self.context.io;
-        let limits = oversized::ordinary_limits(&self.context.memory_budget);
+        let io = &self.io;
+        let limits = oversized::ordinary_limits(&self.memory_budget);
         SlowValidation {
             pending: start(io, rules, batch, io.wall_clock_ms(), self.slow_scratch.take(), limits),
             _turn: turn,
@@ -129,7 +130,7 @@ impl Validator {
         batch: &ProduceBatch,
         limits: ValidationLimits,
     ) -> Option<Outcome> {
-        let io = &self.context.io;
+        let io = &self.io;
         let pending = start(io, rules, batch, io.wall_clock_ms(), Scratch::new(), limits);
         self.run_until(pending, batch.deadline).await.map(|(outcome, _)| outcome)
     }
@@ -138,10 +139,10 @@ impl Validator {
     /// too long.
     async fn run_until(&self, pending: PendingValidation, deadline: Instant) -> Option<(Outcome, Scratch)> {
         let timeout = async {
-            let io = &self.context.io;
+            let io = &self.io;
             let deadline = deadline.max(io.now() + MIN_VALIDATION_TIME);
             io.sleep_until(deadline.min(io.now() + MAX_OVERSIZED_TURN)).await;
-            if !self.context.memory_budget.allowance().has_waiters() {
+            if !self.memory_budget.allowance().has_waiters() {
                 io.sleep_until(deadline).await;
             }
             None

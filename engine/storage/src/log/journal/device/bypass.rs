@@ -22,7 +22,7 @@ const PERIOD: Duration = Duration::from_millis(100);
 /// The time over which rates and congestion are judged, in seconds.
 const RECENT_SECONDS: f64 = 1.0;
 /// A device that shares its time evenly reaches this slowdown at two thirds of its bandwidth.
-const CONGESTED_SLOWDOWN: f64 = 3.0;
+pub(super) const CONGESTED_SLOWDOWN: f64 = 3.0;
 /// The share of the recent time that must be congested. Completions come in bursts, so single periods vary.
 const MIN_CONGESTED_SHARE: f64 = 0.7;
 /// The share of the best rate from which congestion counts as a shortage of bandwidth.

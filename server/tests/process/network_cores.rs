@@ -1,0 +1,78 @@
+//! Tests of `--network-cores`, and of the division of the cores that `--journal-iops` causes.
+
+use std::process::Command;
+
+use crate::broker::{Broker, Exited, Folder};
+use crate::client::Client;
+use crate::metrics::{get, http_address};
+
+/// Starts a broker with `threads` serving cores, of which `network` are listed in `--network-cores`.
+fn start(folder: &Folder, threads: usize, network: usize, flags: &[&str]) -> Result<Broker, Exited> {
+    let list = |count| vec![engine_runtime::io::linux::inherited_cpus()[0].to_string(); count].join(",");
+    let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
+    command.args(["--cores", &list(threads), "--memory", "2GiB", "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"]);
+    if network > 0 {
+        command.args(["--network-cores", &list(network)]);
+    }
+    Broker::spawn(folder, command.args(flags).arg("--data-dir").arg(folder.data()))
+}
+
+/// Returns the numbers of shards and of network cores in the metrics.
+fn roles(broker: &Broker) -> [usize; 2] {
+    let page = get(http_address(&broker.log()), "/metrics").1;
+    ["shard", "network"].map(|role| page.matches(&format!("role=\"{role}\"")).count())
+}
+
+fn survives_kills(threads: usize, shards: usize) {
+    const PARTITIONS: i32 = 40;
+    let folder = Folder::new(&format!("network-kills-{threads}"));
+    let mut values = Vec::new();
+    for (run, network) in [0, threads - shards, 0].into_iter().enumerate() {
+        let broker = start(&folder, threads, network, &[]).expect("the broker starts");
+        assert_eq!(roles(&broker), [threads - network, network]);
+        let mut client = Client::connect(broker.address).expect("the broker is listening");
+        if run == 0 {
+            assert_eq!(client.create_partitioned_topic(PARTITIONS).expect("the broker responds"), 0);
+        }
+        // The network core validates a batch of this size.
+        values.push(vec![run as u8; 10_000]);
+        for partition in 0..PARTITIONS {
+            client.partition = partition;
+            assert_eq!(client.produce(&values[run]).expect("the broker responds"), (0, run as i64));
+            assert!(client.consume().expect("the broker responds") == values, "run {run}, partition {partition}");
+        }
+    }
+}
+
+#[test]
+fn records_survive_kills_between_divisions_of_the_cores() {
+    survives_kills(3, 1);
+}
+
+#[test]
+#[ignore = "long"]
+fn records_survive_kills_between_32_and_3_shards() {
+    survives_kills(32, 3);
+}
+
+#[test]
+fn only_a_new_node_derives_its_shards_from_the_iops() {
+    let new = Folder::new("network-new");
+    for iops in ["1000", "9000"] {
+        let broker = start(&new, 3, 0, &["--journal-iops", iops]).expect("the broker starts");
+        assert_eq!(roles(&broker), [2, 1]);
+        assert!(broker.log().contains("to choose otherwise, set --network-cores"), "{}", broker.log());
+    }
+    let broker = start(&new, 3, 0, &["--journal-iops", "1000", "--network-cores", "none"]).expect("the broker starts");
+    assert_eq!(roles(&broker), [3, 0]);
+    drop(broker);
+    assert_eq!(roles(&start(&new, 3, 0, &["--journal-iops", "1000"]).expect("the broker starts")), [3, 0]);
+}
+
+#[test]
+fn a_list_without_a_shard_changes_no_file() {
+    let folder = Folder::new("network-no-shard");
+    let exited = start(&folder, 2, 2, &[]).err().expect("the broker refuses to start");
+    assert!(exited.failed_cleanly() && exited.log.contains("leaves no shard"), "{exited:?}");
+    assert!(!folder.data().exists());
+}

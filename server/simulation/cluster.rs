@@ -5,6 +5,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::net::SocketAddr;
+use std::num::NonZeroU32;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
@@ -166,6 +167,9 @@ pub(crate) struct Broker {
     cluster: RefCell<Option<ClusterConfig>>,
     /// Shard count of the latest run.
     shards: Cell<usize>,
+    pub(crate) journal_iops: Cell<Option<NonZeroU32>>,
+    /// Returns the number of network cores for the next start.
+    pub(crate) network_cores: RefCell<Box<dyn FnMut() -> usize>>,
     /// Data directories of the latest run. The order changes between runs.
     data_dirs: RefCell<Vec<PathBuf>>,
     journal_dir: Cell<&'static str>,
@@ -200,6 +204,8 @@ impl Broker {
             options: RefCell::new(options),
             cluster: RefCell::default(),
             shards: Cell::new(1),
+            journal_iops: Cell::new(None),
+            network_cores: RefCell::new(Box::new(|| 0)),
             data_dirs: RefCell::new(DATA_DIRS.map(PathBuf::from).to_vec()),
             journal_dir: Cell::new(JOURNAL_DIRS[0]),
             journal_dir_runs: Cell::new(0),
@@ -293,6 +299,7 @@ impl Broker {
             let delay_ms = ["0", "200", "20000"][self.world.seed() as usize % 3];
             options.settings.entry("internal.topic.min.retention.ms".to_owned()).or_insert(delay_ms.to_owned());
         }
+        let network_cores = self.network_cores.borrow_mut()();
         let node = NodeConfig {
             data_dirs: self.data_dirs.borrow().clone(),
             retired_dirs: 0,
@@ -303,16 +310,17 @@ impl Broker {
             deletion_step_bytes: self.deletion_step_bytes.get(),
             node_id: self.node_id,
             shards,
+            network_cores,
             journal_bytes: options.journal_bytes * shards as u64,
             initial_journal_bytes: options.journal_grows.then_some(0),
-            memory_bytes: options.memory_bytes * shards as u64,
+            memory_bytes: options.memory_bytes * (shards + network_cores) as u64,
             settings: Settings::new(self.node_id, options.settings).expect("the test's settings are valid"),
             accept_loss,
             journal_bypass: options.journal_bypass,
             snapshot_after_bytes: options.snapshot_after_bytes,
             // Three seeds in five split every failover, after one partition or after three.
             metadata_entry_bytes: [None, None, Some(1), Some(1), Some(250)][self.world.seed() as usize % 5],
-            journal_iops: std::num::NonZeroU32::new(2_000).filter(|_| self.world.seed() % 11 == 10),
+            journal_iops: self.journal_iops.get().or(NonZeroU32::new(2_000).filter(|_| self.world.seed() % 11 == 10)),
             min_zero_copy_bytes: self.world.min_zero_copy_bytes(),
             descriptors: options.segment_descriptors.map(|segments| descriptors(shards, segments)),
             max_disk: self.max_disk.get(),
@@ -335,7 +343,7 @@ impl Broker {
         });
         *self.current_config.borrow_mut() = Some(config.clone());
         self.watch.reset();
-        self.world.start(self.broker, shards + 1, |io| {
+        self.world.start(self.broker, config.node.cores(), |io| {
             let mailbox = mailboxes[io.core()].take().expect("a core starts once");
             let (config, ready, failures) = (config.clone(), self.ready.clone(), self.failures.clone());
             let (killer, watch) = (self.world.killer(self.broker), self.watch.clone());

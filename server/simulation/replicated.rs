@@ -19,6 +19,7 @@ mod nemesis;
 pub(crate) mod operations;
 mod rolling;
 mod router;
+mod scale;
 mod scenarios;
 pub(crate) mod schemas;
 mod scripted;

@@ -121,7 +121,7 @@ pub(crate) fn run_seed(seed: u64) -> Outcome {
 }
 
 /// Picks each broker's deletion step, the speed of its disks, and whether it uses a separate journal directory never,
-/// always or in some runs.
+/// always or in some runs. Half of the brokers also get network cores, in a number that changes with each start.
 pub(crate) fn vary_disk_options(cluster: &Cluster) {
     let mut rng = TestRng::new(cluster.world.seed(), DISK_OPTION_STREAM);
     for broker in cluster.brokers() {
@@ -133,6 +133,12 @@ pub(crate) fn vary_disk_options(cluster: &Cluster) {
     let profiles = if cluster.brokers().len() > 1 { &profiles[..3] } else { &profiles };
     if rng.one_in(2) {
         cluster.brokers().iter().for_each(|broker| cluster.world.set_disk_profile(broker.broker, *rng.pick(profiles)));
+    }
+    for broker in cluster.brokers() {
+        let mut runs = TestRng::new(rng.next(), DISK_OPTION_STREAM);
+        if rng.one_in(2) {
+            *broker.network_cores.borrow_mut() = Box::new(move || *runs.pick(&[0, 1, 2, 4]));
+        }
     }
 }
 

@@ -28,8 +28,8 @@ export CARGO_INCREMENTAL=0 REQUIRE_IO_URING=1
 
 ALL_STEPS=(deny advisories models strict-tests release-scripts planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds
   combined-seeds mirror-seeds schema-seeds large-failover requests http-requests http-api fuzz faults kill9 kill-streams
-  flink burrow mirror rolling mixed-cluster acl-ranges power-cut large-machines old-kernel aarch64 many-cpus no-io-uring
-  epoll log-cleanup cli explain avro-compatibility workflows deploy soak)
+  flink burrow mirror rolling mixed-cluster acl-ranges storms power-cut large-machines old-kernel aarch64 many-cpus
+  no-io-uring epoll log-cleanup cli explain avro-compatibility workflows deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -115,11 +115,15 @@ step_mirror() {
   scripts/chaos/mirror.sh
 }
 step_rolling() { build_release; scripts/chaos/rolling.sh restart replace-disks upgrade; }
-step_mixed_cluster() { scripts/chaos/mixed-cluster.sh; }
+step_mixed_cluster() {
+  scripts/chaos/mixed-cluster.sh
+  CLUSTER_FLAGS='--journal-iops 1500' scripts/chaos/mixed-cluster.sh
+}
 step_acl_ranges() {
   install_missing java:default-jdk-headless mvn:maven ip:iproute2 unshare:util-linux
   scripts/security/acl-ranges.sh
 }
+step_storms() { install_missing ip:iproute2 unshare:util-linux; scripts/chaos/storms.sh; }
 step_power_cut() {
   local failed=0
   prepare_emulator

@@ -494,7 +494,7 @@ attack(
 @attack("unauthorized: another user's fetch session", r"\{70\}, and it continues")
 def _(it):
     it.operator.create("payroll", 1)
-    # Connections are assigned to cores round-robin, and each core has its own sessions.
+    # New connections are spread over the cores, and each core has its own sessions.
     owner, others = it.user("admin"), [it.user("alice") for _ in range(2 * os.cpu_count())]
     session = owner.request("Fetch", 11, {"SessionEpoch": 0, "Topics": [{"Topic": "payroll", "Partitions": [{}]}]})[
         "SessionId"

@@ -56,7 +56,7 @@ def large(c):
         begin(c, broker, 8, 100_000_000, 64_000)
         data = batch([record(os.urandom(3_000_000))])
         took, codes = [], set()
-        # Connections are assigned to cores round-robin.
+        # New connections are spread over the cores.
         for partition in range(4):
             client = c.client(broker, timeout=2 * LARGE_TIMEOUT)
             began = time.monotonic()

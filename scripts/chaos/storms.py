@@ -1,0 +1,190 @@
+"""The cases of storms.sh, which describes them and sets the environment."""
+
+import asyncio
+import json
+import os
+import re
+import secrets
+import socket
+import ssl
+import struct
+import subprocess
+import sys
+import tempfile
+import time
+import urllib.request
+from pathlib import Path
+
+from brokers import UNHEALTHY, Broker, Cluster, Failure, controller_list, exit_on_sigterm, wait_until
+
+BROKER = os.environ["BROKER"]
+SHARDS = int(os.environ.get("SHARDS", 40))
+CLIENTS = int(os.environ.get("CLIENTS", 5000))
+NODES = (1, 2, 3)
+MAX_LINKS_PER_SHARD_AND_PEER = 4
+QUORUM_LINKS_PER_PEER = 3
+MAX_ATTEMPTS_PER_LINK = 2
+API_VERSIONS = struct.pack(">ihhih", 10, 18, 0, 1, -1)
+
+
+def port(node, offset=0):
+    """Returns a node's port for clients (offset 0), other nodes (1), HTTP (2) or TLS clients (3)."""
+    return 9000 + 10 * node + offset
+
+
+def require(condition, text):
+    print(f"  {'ok    ' if condition else 'FAILED'} {text}")
+    if not condition:
+        raise Failure(text)
+
+
+def tcp_counter(name):
+    lines = [line.split() for file in ("snmp", "netstat") for line in Path("/proc/net", file).read_text().splitlines()]
+    tables = zip(lines[::2], lines[1::2], strict=True)
+    return next(int(values[names.index(name)]) for names, values in tables if name in names)
+
+
+def incoming_links(node):
+    sockets = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()[1:]]
+    return sum(local.endswith(f":{port(node, 1):04X}") and state == "01" for _, local, _, state, *_ in sockets)
+
+
+class StormCluster(Cluster):
+    def __init__(self, directory, shards, flags):
+        super().__init__(BROKER, {node: f"127.0.0.1:{port(node)}" for node in NODES})
+        cpus = sorted(os.sched_getaffinity(0))
+        secret = directory / "secret"
+        secret.touch(0o600)
+        secret.write_text(secrets.token_hex(32))
+        for node in NODES:
+            command = [BROKER, "--node-id", node, "--data-dir", directory / str(node), "--cluster-secret", secret]
+            command += ["--listen", self.addresses[node], "--http", f"127.0.0.1:{port(node, 2)}"]
+            command += ["--controllers", controller_list({it: f"127.0.0.1:{port(it, 1)}" for it in NODES})]
+            command += ["--cores", ",".join(str(cpus[shard % len(cpus)]) for shard in range(shards))]
+            command += ["--memory", f"{max(2048, 64 * shards)}MiB", "--journal", f"{16 * shards}MiB", *flags(node)]
+            self.start(node, Broker(command, directory / f"{node}.log"))
+
+    def wait_until_started(self):
+        for broker in self.nodes.values():
+            broker.wait_until_started()
+
+    def status(self):
+        return json.loads(self.run("cluster status --json", statuses=(0, UNHEALTHY)))
+
+    def wait_until_healthy(self):
+        wait_until("a healthy cluster", lambda: self.status()["healthy"], interval_s=1, ignoring=Failure)
+
+    def total(self, metric):
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        pages = (opener.open(f"http://127.0.0.1:{port(node, 2)}/metrics").read().decode() for node in NODES)
+        return sum(float(re.search(rf"^{metric} (\S+)", page, re.M)[1]) for page in pages)
+
+    def controller(self):
+        """Returns the active controller and its Raft term."""
+        status = self.status()
+        return status["controller"], status["controller_epoch"]
+
+
+def links(directory):
+    with StormCluster(directory, SHARDS, lambda _: []) as cluster:
+        cluster.wait_until_started()
+        cluster.wait_until_healthy()
+        controller = cluster.controller()
+        for topic in ("first", "second"):
+            cluster.run(f"topic create {topic} --partitions {15 * SHARDS} --replicas 3")
+        cluster.wait_until_healthy()
+        count = max(map(incoming_links, NODES))
+        limit = 2 * (MAX_LINKS_PER_SHARD_AND_PEER * SHARDS + QUORUM_LINKS_PER_PEER)
+        require(2 * SHARDS <= count <= limit, f"{count} links into a node, of at most {limit}")
+        victim = next(node for node in NODES if node != controller[0])
+        before = tcp_counter("ActiveOpens")
+        cluster.kill(victim)
+        time.sleep(5)
+        cluster.start(victim).wait_until_started()
+        cluster.run("cluster health --wait 2m")
+        cluster.run("cluster elect")
+        cluster.wait_until_healthy()
+        attempts = tcp_counter("ActiveOpens") - before
+        limit = MAX_ATTEMPTS_PER_LINK * 2 * count
+        require(attempts <= limit, f"{attempts} connection attempts since the kill, of at most {limit}")
+        require(tcp_counter("ListenOverflows") == 0, "no accept queue overflowed")
+        require(cluster.controller() == controller, "no election")
+
+
+async def connect_all(context):
+    """Opens every TCP connection before the first TLS handshake. Returns the number of clients that were served."""
+
+    async def client(connection):
+        try:
+            reader, writer = await asyncio.open_connection(sock=connection, ssl=context, server_hostname="127.0.0.1")
+            writer.write(API_VERSIONS)
+            await reader.readexactly(8)
+            return writer
+        except (OSError, asyncio.IncompleteReadError):
+            return None
+
+    async def retry(number, connection):
+        # A broker may close a connection that has waited too long for its handshake. Real clients then try again.
+        for _ in range(10):
+            if writer := await client(connection):
+                return writer
+            await asyncio.sleep(1)
+            connection = socket.create_connection(address(number))
+        return None
+
+    def address(number):
+        return "127.0.0.1", port(NODES[number % len(NODES)], 3)
+
+    connections = [socket.create_connection(address(number)) for number in range(CLIENTS)]
+    writers = [writer for writer in await asyncio.gather(*map(retry, range(CLIENTS), connections)) if writer]
+    for writer in writers:
+        writer.transport.abort()
+    return len(writers)
+
+
+def clients(directory):
+    subprocess.run([BROKER, "cert", directory, "--node", "127.0.0.1"], check=True, capture_output=True)
+    certificate = directory / "node-127.0.0.1.pem"
+    context = ssl.create_default_context(cafile=directory / "ca.pem")
+    flags = lambda node: ["--listen", f"SSL://127.0.0.1:{port(node, 3)}", "--tls-cert", certificate]
+    with StormCluster(directory, 2, flags) as cluster:
+        cluster.wait_until_started()
+        cluster.run("topic create busy --partitions 12 --replicas 3")
+        cluster.wait_until_healthy()
+        controller = cluster.controller()
+        overflows = tcp_counter("ListenOverflows")
+        # Only a partition with appends can lose an ISR member for being slow.
+        source = subprocess.Popen("while echo record; do sleep 0.02; done", shell=True, stdout=subprocess.PIPE)
+        producer = subprocess.Popen(cluster.command("topic produce busy"), stdin=source.stdout)
+        try:
+            for _ in range(3):
+                began = time.monotonic()
+                served = asyncio.run(connect_all(context))
+                require(served == CLIENTS, f"{served} of {CLIENTS} clients served in {time.monotonic() - began:.1f} s")
+        finally:
+            source.kill()
+        require(producer.wait(60) == 0, "the producer saw no error")
+        require(tcp_counter("ListenOverflows") == overflows, "no accept queue overflowed")
+        require(cluster.total("corelog_isr_shrinks_total") == 0, "no ISR change")
+        require(cluster.controller() == controller, "no election")
+
+
+def main():
+    exit_on_sigterm()
+    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
+    cases = {"links": links, "clients": clients}
+    for name in sys.argv[1:] or cases:
+        if name not in cases:
+            sys.exit(f"unknown case '{name}'; expected one of: {', '.join(cases)}")
+        print(name)
+        with tempfile.TemporaryDirectory(prefix="corelog-storms-") as directory:
+            try:
+                cases[name](Path(directory))
+            except Failure as failure:
+                for log in sorted(Path(directory).glob("*.log")):
+                    print(f"--- {log.name}", *log.read_text(errors="replace").splitlines()[-15:], sep="\n")
+                sys.exit(f"{name} failed: {failure}")
+
+
+if __name__ == "__main__":
+    main()

@@ -164,6 +164,20 @@ fn a_shard_shares_partitions_with_four_shards_of_another_broker() {
 }
 
 #[test]
+fn the_period_of_the_placement_does_not_crowd_followers_into_a_class() {
+    for (brokers, shards) in [(5, 8), (5, 16), (9, 32), (7, 24)] {
+        let mut cluster = cluster_with(&vec![shards; brokers]);
+        let partitions = 10 * brokers as i32 * shards as i32;
+        cluster.create_one(topic("new", partitions, 3)).unwrap();
+        cluster.create_one(topic("grown", 1, 3)).unwrap();
+        grow(&mut cluster, "grown", partitions);
+        for name in ["new", "grown"] {
+            assert_even(&cluster, |it| it == name, 1);
+        }
+    }
+}
+
+#[test]
 fn manual_assignments_are_even_too() {
     let mut cluster = cluster_with(&[4, 6]);
     let assignments = (0..24).map(|partition| (partition, vec![1 + partition % 2, 2 - partition % 2])).collect();

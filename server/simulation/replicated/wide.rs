@@ -351,7 +351,8 @@ fn followers_with_saturated_disks_write_each_byte_once() {
     }
     let written = || wide.0.brokers().iter().map(|broker| world.written_bytes(broker.broker)).collect::<Vec<_>>();
     // The trials of the three brokers follow each other, because each one raises the rate for the others.
-    world.run_for(ms(6_000));
+    // A broker whose gain was hidden by the others needs a second trial.
+    world.run_for(ms(12_000));
     let bytes_before = acknowledged.get();
     let written_before = written();
     world.run_for(ms(3_000));

@@ -180,7 +180,7 @@ impl<'a> BackgroundWrite<'a> {
         let BackgroundWrite { io, device, work, urgency, is_awaited } = *self;
         let extra_bytes = || match urgency() {
             urgency if urgency >= 1.0 || is_awaited() => usize::MAX,
-            urgency if work == DiskWork::Drain => (urgency * urgency * MAX_EXTRA_BYTES) as usize,
+            urgency if work == DiskWork::Drain => (urgency.powi(3) * MAX_EXTRA_BYTES) as usize,
             _ => 0,
         };
         while !bytes.is_empty() {

@@ -89,7 +89,7 @@ step_combined_seeds() {
   SEEDS=${COMBINED_SEEDS:-1000} cargo_test --test simulation -- features_work_in_combination
 }
 step_mirror_seeds() {
-  SEEDS=${MIRROR_SEEDS:-500} cargo_test --test simulation -- mirror_takes_over random_bytes_in_responses
+  SEEDS=${MIRROR_SEEDS:-500} cargo_test --test simulation -- mirror_takes_over mirror_survives random_bytes_in_responses
 }
 step_schema_seeds() { SEEDS=${SCHEMA_SEEDS:-300} cargo_test --test simulation -- registries_never_give; }
 step_large_failover() { cargo_test --test simulation -- 300_000_partitions; }

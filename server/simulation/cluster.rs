@@ -30,7 +30,7 @@ use engine_runtime::limits::{
     CHECKPOINT_RESERVE_BYTES, DELETION_STEP_BYTES, JOURNAL_DESCRIPTORS, JOURNAL_FILES, METADATA_DESCRIPTORS,
     log_descriptors,
 };
-use engine_runtime::memory::{Class as Memory, MemoryBudget};
+use engine_runtime::memory::{Class as Memory, MemoryBudget, NodeMemory};
 use engine_runtime::stats::CoreStats;
 
 pub(crate) const PORT: u16 = 9092;
@@ -500,7 +500,9 @@ impl Broker {
     /// No request may be waiting, all request memory must be released, and batch memory must fit the cache limit plus
     /// the data not yet drained to segments.
     pub(crate) fn find_idle_leak(&self) -> Option<String> {
-        let budgets = MemoryBudget::new(self.sizes().1);
+        let config = self.current_config.borrow().clone().expect("the broker has started");
+        let NodeConfig { memory_bytes: bytes, shards, network_cores, .. } = *config.node;
+        let budgets = MemoryBudget::of_core(NodeMemory { bytes, shards: shards.max(1), network_cores }, true);
         // Borrowing idle memory at most doubles the cache limit.
         let kept = 2 * budgets.limit(Memory::TailCache) + budgets.limit(Memory::Undrained);
         let request_classes = [

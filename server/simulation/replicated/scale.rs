@@ -253,8 +253,8 @@ fn a_restart_needs_two_attempts_per_link() {
     let before = connects();
     world.crash(brokers[2].broker, CrashKind::Kill);
     world.run_for(ms(3_000));
-    // The quorum's own connection is tried every 100 ms.
-    assert!(connects() - before <= 60, "{} attempts while the broker was down", connects() - before);
+    // The quorum tries its own connection every 100 ms. Eight links dial at first, and then one about every 190 ms.
+    assert!(connects() - before <= 75, "{} attempts while the broker was down", connects() - before);
     let before = connects();
     brokers[2].start(40, false);
     world.run_for(ms(3_000));

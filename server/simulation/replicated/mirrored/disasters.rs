@@ -162,6 +162,13 @@ impl Run {
         source.delete(BULK);
         mirror.delete(BULK);
         mirror.lift_disk_limit();
+        // The limit may have trimmed the other copies too. The status must then say so, and its remedy must work.
+        for topic in [TOPIC, OUTPUT] {
+            if mirror.offsets(topic).start > source.offsets(topic).start {
+                mirror.wait_for_problem("that the source still has");
+                assert_eq!(mirror.replace(topic, false).refusal, None);
+            }
+        }
     }
 
     /// M28: a denial that cannot be copied stops only the new permissions.

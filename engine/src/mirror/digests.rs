@@ -70,7 +70,7 @@ pub(super) async fn read(
             earliest.or_else(|code| check(code).map(|()| 0))?
         }
         None => {
-            let progress = super::progress::ask(mirroring, &mirroring.core.image().share(), [id].into_iter()).await;
+            let progress = super::progress::ask(mirroring, &mirroring.image(), [id].into_iter()).await;
             progress.get(&id).context("the local leader is not ready")?.start
         }
     };

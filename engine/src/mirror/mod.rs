@@ -161,8 +161,9 @@ impl Mirroring {
         self.core.io()
     }
 
+    /// Returns the newest image of this core. A network core serves the operator's requests too.
     fn image(&self) -> Arc<MetadataImage> {
-        self.core.shard().applied_image()
+        if self.core.has_shard() { self.core.shard().applied_image() } else { self.core.image().share() }
     }
 
     /// Returns true if this broker should run the rounds of all mirrors.

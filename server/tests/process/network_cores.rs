@@ -1,10 +1,14 @@
 //! Tests of `--network-cores`, and of the division of the cores that `--journal-iops` causes.
 
+use std::fs;
 use std::process::Command;
 
 use crate::broker::{Broker, Exited, Folder};
+use crate::cli::Cli;
 use crate::client::Client;
+use crate::commands::{numbers, produce, single_node};
 use crate::metrics::{get, http_address};
+use crate::security::write_file;
 
 /// Starts a broker with `threads` serving cores, of which `network` are listed in `--network-cores`.
 fn start(folder: &Folder, threads: usize, network: usize, flags: &[&str]) -> Result<Broker, Exited> {
@@ -75,4 +79,21 @@ fn a_list_without_a_shard_changes_no_file() {
     let exited = start(&folder, 2, 2, &[]).err().expect("the broker refuses to start");
     assert!(exited.failed_cleanly() && exited.log.contains("leaves no shard"), "{exited:?}");
     assert!(!folder.data().exists());
+}
+
+#[test]
+fn a_network_core_serves_the_commands_of_a_mirror() {
+    let (_source_folder, source, source_cli) = single_node("network-mirror-source");
+    source_cli.ok("topic create orders");
+    produce(&source_cli, "orders", numbers(0..10));
+    let folder = Folder::new("network-mirror");
+    let mirrors = folder.path("mirrors").display().to_string();
+    fs::create_dir(&mirrors).expect("the folder is writable");
+    write_file(&folder, "mirrors/m.properties", &format!("bootstrap.servers={}\n", source.address));
+    let broker = start(&folder, 3, 2, &["--mirror-dir", &mirrors]).expect("the broker starts");
+    let cli = Cli::new(broker.address);
+    for words in ["create m --topics orders", "sync m", "verify m", "resync m --topics orders --dry-run"] {
+        cli.ok(&format!("mirror {words}"));
+    }
+    assert_eq!(cli.ok("topic consume orders"), numbers(0..10));
 }

@@ -65,7 +65,7 @@ use engine_runtime::io::local::Notify;
 use engine_runtime::io::mailbox::{Mailbox, mailboxes};
 use engine_runtime::io::store::ObjectStore;
 use engine_runtime::io::{Class, Io, LocalFuture};
-use engine_runtime::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, METADATA_ENTRY_BYTES};
+use engine_runtime::limits::{JOURNAL_FILE_STEP, JOURNAL_FILES, METADATA_ENTRY_BYTES, MIN_MEMORY_PER_CORE};
 use engine_runtime::memory::{MemoryBudget, NodeMemory, max_partitions, max_setting_bytes};
 use engine_storage::log::journal::DiskFailure;
 use engine_storage::log::journal::growth::resumed_file_bytes;
@@ -171,6 +171,11 @@ impl NodeConfig {
     /// Returns the number of all cores.
     pub fn cores(&self) -> usize {
         self.metadata_core() + 1
+    }
+
+    /// Returns the node's memory in bytes, but at least the minimum for its serving cores.
+    fn node_memory_bytes(&self) -> u64 {
+        self.memory_bytes.max(MIN_MEMORY_PER_CORE * self.serving_cores() as u64)
     }
 
     /// Returns the node's memory divided by its shards, in bytes. The limits on partitions and their state derive from

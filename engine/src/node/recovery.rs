@@ -223,6 +223,7 @@ impl Core {
             max_batch_bytes: max_ordinary_batch_bytes(max_file_bytes),
             checkpoint,
             memory_budget: self.0.memory_budget.clone(),
+            node_memory_bytes: config.node_memory_bytes(),
             journal_bypass: config.journal_bypass,
             snapshot_after_bytes: config.snapshot_after_bytes.unwrap_or(COORDINATOR_SNAPSHOT_BYTES),
             max_replay_bytes: config.shard_memory_bytes().max(MIN_MEMORY_PER_CORE) / 2,

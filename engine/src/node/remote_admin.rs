@@ -164,8 +164,7 @@ impl RemoteAdmin {
     /// Creates the service. It has its own store client, so it does not queue behind the uploads.
     pub fn new(core: &Core) -> RemoteAdmin {
         let store = core.config().remote_store.clone();
-        let client =
-            StoreClient::new(core.io(), store, Default::default(), core.memory_budget(), core.shards(), |_| {});
+        let client = StoreClient::new(core.io(), store, Default::default(), core.config().node_memory_bytes(), |_| {});
         RemoteAdmin { core: core.clone(), client, pool: MemoryPool::new(core.memory_budget(), 0) }
     }
 

@@ -352,7 +352,7 @@ async fn check_no_restore_is_due(core: &Core) -> Result<(), ApiError> {
     if store.is_none() || image.remote.owner.is_some() {
         return Ok(());
     }
-    let client = StoreClient::new(core.io(), store, Default::default(), core.memory_budget(), core.shards(), |_| {});
+    let client = StoreClient::new(core.io(), store, Default::default(), core.config().node_memory_bytes(), |_| {});
     let timeout = async {
         core.io().sleep(STORE_TIMEOUT).await;
         Ok(())

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use engine_control::quorum::member::Member;
 use engine_metadata::metadata::{MetadataImage, features};
 use engine_runtime::io::{Class, File};
-use engine_runtime::limits::MIN_MEMORY_PER_CORE;
 use engine_runtime::link::frame::Sender;
 use engine_runtime::memory::{Allowance, CachePool};
 use engine_storage::log::journal::device::NodeDevices;
@@ -250,7 +249,7 @@ impl Core {
                 .map_err(StartError::io_at("cannot list the journals in", &root))?;
             numbers.into_iter().for_each(|number| parts[number % self.shards()].push((data_dir.clone(), number)));
         }
-        let allowance = Allowance::new(self.config().memory_bytes.max(MIN_MEMORY_PER_CORE * parts.len() as u64));
+        let allowance = Allowance::new(self.config().node_memory_bytes());
         for (core, journals) in parts.into_iter().enumerate() {
             self.send(core, Message::ReadJournals(journals, allowance.clone()));
         }

@@ -270,7 +270,8 @@ mod tests {
         let object = Entry { to: ranges.into(), bytes: ranges.into(), parts: 1, index, ..Entry::default() };
         let store = SimStore::default();
         let budget = MemoryBudget::new(MEMORY_BYTES as u64);
-        let client = StoreClient::new(&io, Some(Arc::new(store.clone())), Default::default(), &budget, 1, |_| ());
+        let client =
+            StoreClient::new(&io, Some(Arc::new(store.clone())), Default::default(), MEMORY_BYTES as u64, |_| ());
         let catalog = Catalog::new(&client, &budget);
         let load = async |partition: usize| {
             let id = PartitionId { topic_id: Uuid::default(), partition: partition as i32 };

@@ -15,7 +15,6 @@ use engine_runtime::io::store::{
     MAX_LISTED_NAMES, ObjectStore, StoreError, StoreErrorKind, StoreRequest, StoreResponse,
 };
 use engine_runtime::io::{Io, SharedRateLimiter};
-use engine_runtime::memory::MemoryBudget;
 use futures_lite::future::or;
 
 use super::index::RemoteChecksumRange;
@@ -80,13 +79,12 @@ pub struct StoreClient {
 
 impl StoreClient {
     /// Creates a client without rate limits. The rate limiters for writes and reads may be shared with other cores.
-    /// The node has `cores` cores, each with a memory like `budget`.
+    /// The size limits derive from `node_memory_bytes`, so every core can read the objects of every other.
     pub fn new(
         io: &Io,
         store: Option<Arc<dyn ObjectStore>>,
         [writes, reads]: [Arc<SharedRateLimiter>; 2],
-        budget: &MemoryBudget,
-        cores: usize,
+        node_memory_bytes: u64,
         report: impl Fn(&StoreError) + 'static,
     ) -> Rc<StoreClient> {
         let limits = LaneLimits { concurrency: 4, bytes_per_second: f64::INFINITY };
@@ -98,7 +96,7 @@ impl StoreClient {
         };
         let lanes = [writes, reads, Arc::default(), Arc::default()].map(lane);
         let report = Box::new(report);
-        let share_bytes = budget.share_bytes() * cores.max(1);
+        let share_bytes = (node_memory_bytes / 64) as usize;
         Rc::new(StoreClient { io: io.clone(), store, lanes, changed: Notify::default(), share_bytes, report })
     }
 

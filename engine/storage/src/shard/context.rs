@@ -50,6 +50,7 @@ pub(crate) struct ShardContext {
     /// Set when a clean shutdown begins; never cleared.
     pub(super) stopping: Cell<bool>,
     pub(super) memory_budget: MemoryBudget,
+    pub(super) node_memory_bytes: u64,
     pub(super) steady_clock: SteadyClock,
     pub(super) node_events: Arc<NodeEvents>,
     pub(super) rate_limiters: Arc<NodeRateLimiters>,

@@ -229,6 +229,8 @@ pub struct ShardStart {
     pub checkpoint: Checkpoint,
     /// The memory that this core may use, with a separate limit for each kind of use.
     pub memory_budget: MemoryBudget,
+    /// The memory of all cores of the node together, in bytes.
+    pub node_memory_bytes: u64,
     /// When batches bypass the journal and are written directly to their segment.
     pub journal_bypass: BypassPolicy,
     /// The number of bytes by which a coordinator's log, such as a `__consumer_offsets` partition, may grow before the
@@ -297,6 +299,7 @@ impl Shard {
             failure: start.failure,
             stopping: Cell::new(false),
             memory_budget: start.memory_budget,
+            node_memory_bytes: start.node_memory_bytes,
         });
         let store =
             Rc::new(LogStore::new(&context, start.data_dirs, start.journal_disk, start.trash, start.descriptors));

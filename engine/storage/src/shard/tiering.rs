@@ -66,16 +66,15 @@ impl RemoteTier {
     pub(super) fn new(context: &Rc<ShardContext>, store: Option<Arc<dyn ObjectStore>>) -> RemoteTier {
         let (io, events) = (context.io.clone(), context.node_events.clone());
         let limiters = context.rate_limiters.remote.clone();
-        let client =
-            StoreClient::new(&context.io, store, limiters, &context.memory_budget, context.shards, move |error| {
-                if events.claim_warning(NodeWarning::RemoteStore, io.now()) {
-                    tracing::error!(
-                        "the remote store is not usable for a request ({error}); the work that needs it will be \
+        let client = StoreClient::new(&context.io, store, limiters, context.node_memory_bytes, move |error| {
+            if events.claim_warning(NodeWarning::RemoteStore, io.now()) {
+                tracing::error!(
+                    "the remote store is not usable for a request ({error}); the work that needs it will be \
                          retried. Run `corelog remote status`, and check --remote-store, the credentials, the policies \
                          and the network"
-                    );
-                }
-            });
+                );
+            }
+        });
         let catalog = Catalog::new(&client, &context.memory_budget);
         let (own_context, own_client) = (context.clone(), client.clone());
         let check_store: StoreCheck = Box::new(move || Box::pin(check_owner(own_client.clone(), own_context.image())));

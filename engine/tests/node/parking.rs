@@ -33,9 +33,13 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const PRODUCER: i64 = 7;
 
 fn start() -> Broker {
+    start_with(TestNode::config(1))
+}
+
+fn start_with(config: NodeConfig) -> Broker {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
-    let config = NodeConfig { journal_bypass: BypassPolicy::MinBatch(LARGE), ..TestNode::config(1) };
+    let config = NodeConfig { journal_bypass: BypassPolicy::MinBatch(LARGE), ..config };
     Broker::start(world, node, config, 2, &[])
 }
 
@@ -201,6 +205,17 @@ fn stalled_log_keeps_only_its_oldest_parked_batches() {
     for (offset, retry) in (end + kept as i64..).zip(send_large(&broker, kept as i32..13)) {
         assert_eq!(result(&broker, retry).base_offset, offset);
     }
+}
+
+#[test]
+fn network_cores_do_not_raise_the_cap_on_parked_batches() {
+    let broker = start_with(NodeConfig { network_cores: 7, memory_bytes: 8 * (64 << 20), ..TestNode::config(1) });
+    stall(&broker, TIMEOUT, 1);
+    broker.world.run_for(Duration::from_millis(2_500));
+    let pending = send_large(&broker, 0..12);
+    broker.world.run_for(Duration::from_secs(1));
+    let kept = pending.iter().filter(|pending| !pending.is_complete()).count();
+    assert!((1..=9).contains(&kept), "{kept} batches are parked, but the cap is 512 KiB beyond the first");
 }
 
 #[test]

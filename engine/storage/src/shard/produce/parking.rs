@@ -165,8 +165,8 @@ impl ParkedBatches {
         expired
     }
 
-    /// If only the partition's log is stalled, removes and returns its newest batches beyond 1/128 of the core's
-    /// memory.
+    /// If only the partition's log is stalled, removes and returns its newest batches beyond a tenth of a core's
+    /// memory for requests. The shard's own memory is no measure, because a network core has much less.
     pub(super) fn take_excess(&self, id: PartitionId) -> VecDeque<ParkedBatch> {
         let partitions = self.context.partitions.borrow();
         let level = partitions.get(&id).map(|partition| self.store.tails.queue_level(&partition.log.borrow()));
@@ -174,7 +174,7 @@ impl ParkedBatches {
         let Some(queue) = queues.get_mut(&id).filter(|_| level == Some(QueueLevel::Stalled)) else {
             return VecDeque::new();
         };
-        let max_bytes = self.context.memory_budget.share_bytes() / 2;
+        let max_bytes = self.context.memory_budget.limit(Class::Requests) / 10;
         let mut bytes = 0;
         let first_excess = queue.iter().position(|parked| {
             bytes += parked.bytes();

@@ -308,7 +308,8 @@ impl NodeMemory {
             // Connections are limited across all cores together, and closing them can leave the cores unevenly loaded.
             Class::Connections => of_core,
             // All members of a group get their responses at once, and these fit in twice the memory for groups.
-            Class::ResponsesWaiting => of_shard.max(MIN_MEMORY_PER_CORE) / 8,
+            // With network cores, a group can be larger, but its members are spread over those cores.
+            Class::ResponsesWaiting => of_core / 8,
             _ if class.is_of_connections() => part(of_core),
             Class::TailCache if !is_shard => of_core / TOTAL_SHARES * NETWORK_CORE_CACHE_SHARES,
             _ if !is_shard => 0,
@@ -1024,7 +1025,7 @@ mod tests {
             let node = NodeMemory { bytes: 32 << 30, shards, network_cores: 32 - shards };
             node.limit(class, true) * shards as u64 + node.limit(class, false) * node.network_cores as u64
         };
-        for class in Class::ALL.into_iter().filter(|class| class_shares(*class) > 0 || *class == Class::Partitions) {
+        for class in Class::ALL {
             assert_eq!(total(4, class), total(32, class), "{class:?}");
         }
         let node = NodeMemory { bytes: 32 << 30, shards: 4, network_cores: 28 };

@@ -297,7 +297,7 @@ pub(in crate::io) fn attach_page_thread(block_bytes: usize, request: fn(SharedPo
 }
 
 /// Returns an empty buffer of `capacity` bytes for socket reads. Returns `None` if this core does not pool that size,
-/// or has no page thread: only shards have one, and only shards trim their pools.
+/// or has no page thread: only serving cores have one, and only they trim their pools.
 pub(in crate::io) fn take_receive_buffer(capacity: usize) -> Option<BytesMut> {
     with_pool(|pool| {
         pool.page_thread?;

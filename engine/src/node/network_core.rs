@@ -8,7 +8,7 @@ use std::sync::Arc;
 use engine_coordinator::fetching::FetchSessions;
 use engine_metadata::metadata::MetadataImage;
 use engine_runtime::io::Class;
-use engine_runtime::io::buffer::{set_pool_limit, trim_pool};
+use engine_runtime::io::buffer::{BLOCK, set_pool_limit, trim_pool};
 use engine_runtime::limits::{FETCH_SESSION_EVICTION, POOL_SHARE, POOL_TRIM_INTERVAL};
 use engine_storage::shard::transaction_ends::TransactionEnds;
 
@@ -28,6 +28,8 @@ impl Core {
             }
         }
         let io = self.io().clone();
+        // This core has no arena, but only a pool with a page thread reuses the buffers of large frames.
+        io.use_page_thread(BLOCK);
         self.io().spawn(Class::Background, async move {
             loop {
                 io.sleep(POOL_TRIM_INTERVAL).await;

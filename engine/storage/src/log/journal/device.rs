@@ -35,6 +35,8 @@ const PUBLISH_INTERVAL: Duration = Duration::from_millis(20);
 const DECISION_LIFETIME: Duration = Duration::from_secs(1);
 /// On a fast device, a shorter time may be due to the CPU alone.
 const MIN_CONGESTED_WRITE_TIME: Duration = Duration::from_millis(2);
+/// The size from which the transfer is a notable part of the time of a write.
+const MIN_LONG_TRANSFER_BYTES: usize = 32 << 10;
 
 /// Maximum number of small direct writes that a shard has in flight on a device. The other logs collect more batches
 /// meanwhile. Without a limit, they would all write at once, each with a fraction of its backlog.
@@ -225,14 +227,17 @@ impl Device {
         let transfer_seconds = own.per_byte * bytes as f64;
         // The two estimates overlap. Their sum is an upper limit for the unloaded time, and the larger a lower limit.
         let unloaded_seconds = own.per_write + transfer_seconds;
-        let slowdown = seconds / own.per_write.max(transfer_seconds);
+        let min_unloaded_seconds = own.per_write.max(transfer_seconds);
+        let slowdown = seconds / min_unloaded_seconds;
         self.0.unloaded.set(unloaded);
         self.on_write(duration, bytes);
         let stats = &self.0.stats;
         stats.durable_writes.add(1);
         stats.durable_bytes.add(bytes as u64);
         stats.durable_ns.add(duration.as_nanos() as u64);
-        stats.unloaded_ns.add((unloaded_seconds * 1e9) as u64);
+        // Until the device has had a large write, the upper limit is twice the true time of a small one.
+        let reported_seconds = if bytes < MIN_LONG_TRANSFER_BYTES { min_unloaded_seconds } else { unloaded_seconds };
+        stats.unloaded_ns.add((reported_seconds * 1e9) as u64);
         stats.busy_ns.add(self.0.busy_periods.borrow_mut().add(began, ended).as_nanos() as u64);
 
         let is_undisturbed = self.0.shared.idle_since.load(Ordering::Relaxed) <= began.0;
@@ -286,6 +291,15 @@ mod tests {
             writes.map(|(began, ended)| periods.add(Instant(began), Instant(ended)).as_nanos()),
             [10, 2, 2, 2, 8, 1]
         );
+    }
+
+    #[test]
+    fn the_unloaded_time_of_a_small_write_is_one_trip() {
+        const SECOND: u64 = 1_000_000_000;
+        let device = Device::default();
+        device.on_durable_write(DurableWrite::Journal, Instant(0), Instant(SECOND), 4_096);
+        device.on_durable_write(DurableWrite::Journal, Instant(SECOND), Instant(4 * SECOND), 4_096);
+        assert_eq!(device.0.stats.unloaded_ns.get(), 2 * SECOND);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 """The cases of storms.sh, which describes them and sets the environment."""
 
-import asyncio
+import contextlib
 import json
 import os
 import re
@@ -97,49 +97,64 @@ def links(directory):
         limit = 2 * (MAX_LINKS_PER_SHARD_AND_PEER * SHARDS + QUORUM_LINKS_PER_PEER)
         require(2 * SHARDS <= count <= limit, f"{count} links into a node, of at most {limit}")
         victim = next(node for node in NODES if node != controller[0])
-        before = tcp_counter("ActiveOpens")
         cluster.kill(victim)
+        # The failover opens new links between the other nodes.
         time.sleep(5)
+        before = tcp_counter("ActiveOpens")
         cluster.start(victim).wait_until_started()
         cluster.run("cluster health --wait 2m")
         cluster.run("cluster elect")
         cluster.wait_until_healthy()
         attempts = tcp_counter("ActiveOpens") - before
         limit = MAX_ATTEMPTS_PER_LINK * 2 * count
-        require(attempts <= limit, f"{attempts} connection attempts since the kill, of at most {limit}")
+        require(attempts <= limit, f"{attempts} connection attempts since the restart, of at most {limit}")
         require(tcp_counter("ListenOverflows") == 0, "no accept queue overflowed")
         require(cluster.controller() == controller, "no election")
 
 
-async def connect_all(context):
-    """Opens every TCP connection before the first TLS handshake. Returns the number of clients that were served."""
+class TlsClient:
+    """A client whose first message is ready in advance, so that thousands can send theirs at once."""
 
-    async def client(connection):
+    def __init__(self, context, number):
+        self.address = "127.0.0.1", port(NODES[number % len(NODES)], 3)
+        self.incoming = ssl.MemoryBIO()
+        self.outgoing = ssl.MemoryBIO()
+        self.tls = context.wrap_bio(self.incoming, self.outgoing, server_hostname="127.0.0.1")
+        with contextlib.suppress(ssl.SSLWantReadError):
+            self.tls.do_handshake()
+
+    def connect(self, stack):
+        self.socket = stack.enter_context(socket.create_connection(self.address, timeout=30))
+        self.socket.sendall(self.outgoing.read())
+        return self
+
+    def complete(self, step):
+        while True:
+            with contextlib.suppress(ssl.SSLWantReadError):
+                return step()
+            self.socket.sendall(self.outgoing.read())
+            if not (received := self.socket.recv(1 << 14)):
+                raise ConnectionResetError
+            self.incoming.write(received)
+
+    def is_served(self):
         try:
-            reader, writer = await asyncio.open_connection(sock=connection, ssl=context, server_hostname="127.0.0.1")
-            writer.write(API_VERSIONS)
-            await reader.readexactly(8)
-            return writer
-        except (OSError, asyncio.IncompleteReadError):
-            return None
+            self.complete(self.tls.do_handshake)
+            self.tls.write(API_VERSIONS)
+            return bool(self.complete(self.tls.read))
+        except OSError:
+            return False
 
-    async def retry(number, connection):
-        # A broker may close a connection that has waited too long for its handshake. Real clients then try again.
-        for _ in range(10):
-            if writer := await client(connection):
-                return writer
-            await asyncio.sleep(1)
-            connection = socket.create_connection(address(number))
-        return None
 
-    def address(number):
-        return "127.0.0.1", port(NODES[number % len(NODES)], 3)
-
-    connections = [socket.create_connection(address(number)) for number in range(CLIENTS)]
-    writers = [writer for writer in await asyncio.gather(*map(retry, range(CLIENTS), connections)) if writer]
-    for writer in writers:
-        writer.transport.abort()
-    return len(writers)
+def connect_all(context):
+    """Begins every TLS handshake before it completes the first. Returns the number of clients that were served."""
+    everyone = [TlsClient(context, number) for number in range(CLIENTS)]
+    with contextlib.ExitStack() as stack:
+        for client in everyone:
+            client.connect(stack)
+        # This single thread may be too slow for the brokers' timeout. Real clients then try again.
+        late = [number for number, client in enumerate(everyone) if not client.is_served()]
+        return CLIENTS - sum(not TlsClient(context, number).connect(stack).is_served() for number in late)
 
 
 def clients(directory):
@@ -159,7 +174,7 @@ def clients(directory):
         try:
             for _ in range(3):
                 began = time.monotonic()
-                served = asyncio.run(connect_all(context))
+                served = connect_all(context)
                 require(served == CLIENTS, f"{served} of {CLIENTS} clients served in {time.monotonic() - began:.1f} s")
         finally:
             source.kill()

@@ -4,7 +4,8 @@
 //! have no history of their own, so the partitions vouch for them. The source is *damaged* in two cases:
 //!
 //! - A topic is gone or has another id, and no topic is left from the time before. The source was then rebuilt.
-//! - A partition has fewer records than its copy, or other ones. The source may then have been restored from a backup.
+//! - A partition is missing, or has fewer records than its copy, other records, or an older leader epoch. The source
+//!   may then have been restored from a backup.
 //!
 //! Invariant: the local offsets are taken before the source's, because they follow the source's.
 
@@ -118,6 +119,7 @@ impl Surveyor {
                 Some(Ok(source)) if source.is_topic(mirrored.source_id) => {
                     has_old_topic = true;
                     let copies = copied_partitions(&image, id);
+                    survey.diverged.extend((source.leaders.len() < copies).then_some(id));
                     let missing = source.leaders.len().saturating_sub(copies);
                     let missing = missing.min(MAX_MISSING_PARTITIONS - missing_partitions);
                     missing_partitions += missing;
@@ -202,6 +204,8 @@ async fn compare(
             Some(local) => {
                 survey.unchecked.extend((!verified.contains(&lookup.id)).then_some(lookup.id.topic_id));
                 let epoch = image.mirrors.position(lookup.id).last_epoch(local.committed_end, None);
+                // A leader cannot answer for an epoch after its own, so the partition never finishes its check.
+                survey.diverged.extend((0..epoch).contains(&lookup.leader.1).then_some(lookup.id.topic_id));
                 epoch_checks.extend((epoch >= 0).then_some(Lookup { epoch, ..*lookup }));
             }
         }

@@ -33,6 +33,29 @@ fn try_creation(mirror: &Side, settings: MirrorSettings) -> Vec<String> {
     serde_json::from_value::<Created>(created).expect("the response has the documented type").problems
 }
 
+fn add_second_partition(side: &Side) {
+    side.retry("a partition", async |router| {
+        let topics = vec![CreatePartitionsTopic { name: TOPIC.into(), count: 2, assignments: None }];
+        router.request_any(CreatePartitionsRequest { topics, timeout_ms: 2_500, validate_only: false }, 3).await
+    });
+}
+
+/// Adds a denial on the source, and creates a mirror that copies it.
+fn mirror_a_denial(pair: &Pair) {
+    pair.source.add_acl(deny("User:former", "*"));
+    pair.mirror.create_mirror(with_acls());
+    pair.mirror.sync();
+    pair.mirror.sync();
+    assert_eq!(pair.mirror.acls().len(), 1);
+}
+
+/// Checks that the copied denial outlasts the time for which ACLs wait for a partition that cannot be compared.
+fn assert_denial_stays(pair: &Pair) {
+    pair.world.run_for(ms(45_000));
+    assert_eq!(pair.mirror.acls().len(), 1, "a damaged source has removed a denial");
+    assert!(pair.mirror.status().is_source_damaged);
+}
+
 /// Returns the high watermark, and the offset and the record count of each batch, of a Fetch without a session.
 fn fetch(side: &Side, version: i16, fetch_offset: i64) -> (i64, Vec<(i64, i32)>) {
     let partition = FetchPartition { fetch_offset, partition_max_bytes: 1, ..Default::default() };
@@ -201,10 +224,7 @@ fn a_group_that_has_moved_keeps_the_offset_of_an_idle_topic() {
 fn a_partition_that_only_the_source_has_counts_as_stranded() {
     let pair = Pair::in_sync(&[]);
     pair.cut_link();
-    pair.source.retry("a partition", async |router| {
-        let topics = vec![CreatePartitionsTopic { name: TOPIC.into(), count: 2, assignments: None }];
-        router.request_any(CreatePartitionsRequest { topics, timeout_ms: 2_500, validate_only: false }, 3).await
-    });
+    add_second_partition(&pair.source);
     let records = Some(Records::Chunks(vec![pair.source.batch((-1, -1), "key", Some(1)).finish().into()]));
     let partition_data = [PartitionProduceData { index: 1, records }].into();
     let topic_data = [TopicProduceData { name: TOPIC.into(), partition_data, ..Default::default() }].into();
@@ -225,6 +245,45 @@ fn a_partition_that_only_the_source_has_counts_as_stranded() {
     let outcome = pair.mirror.replace(TOPIC, true);
     assert_eq!(outcome.stranded_offsets, Some(1));
     assert!(outcome.refusal.is_some_and(|refusal| refusal.contains("Partition 1 has stranded records")));
+}
+
+#[test]
+fn a_source_that_has_lost_a_partition_is_damaged() {
+    let pair = Pair::with_authorizers(1, 1);
+    pair.source.create_topic(TOPIC, &[1], &[]);
+    pair.source.back_up();
+    add_second_partition(&pair.source);
+    mirror_a_denial(&pair);
+    pair.source.lose_history(true);
+    assert_denial_stays(&pair);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_source_with_an_older_leader_epoch_is_damaged() {
+    let pair = Pair::stopped(1, 3, 1);
+    for side in [&pair.source, &pair.mirror] {
+        side.enable_authorizer();
+        side.start();
+    }
+    pair.source.create_topic(TOPIC, &[1], &[]);
+    pair.source.produce(5);
+    (1..=3).for_each(|node| pair.source.crash(node, CrashKind::Kill));
+    pair.source.cluster.brokers().iter().for_each(|broker| broker.copy_disk());
+    pair.source.start();
+    for _ in 0..3 {
+        pair.source.move_to(&[2]);
+        pair.source.move_to(&[1]);
+    }
+    pair.source.produce(5);
+    mirror_a_denial(&pair);
+    (1..=3).for_each(|node| pair.source.crash(node, CrashKind::Kill));
+    pair.world.run_for(ms(20_000));
+    pair.source.cluster.brokers().iter().for_each(|broker| broker.restore_disk_copy());
+    pair.source.start();
+    // The length of the log no longer shows the loss.
+    pair.source.produce(20);
+    assert_denial_stays(&pair);
 }
 
 #[test]

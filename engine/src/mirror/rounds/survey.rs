@@ -131,7 +131,8 @@ impl Surveyor {
                     lost = lost.or((!patterns.waives(&topic.name)).then_some(&topic.name));
                 }
             }
-            if !mirrored.phase.is_sealed() && has_stop(&image, id, &[StopReason::Diverged]) {
+            // The failover of one topic keeps its records. It does not accept the source's ACLs and configs.
+            if has_stop(&image, id, &[StopReason::Diverged]) {
                 survey.diverged.insert(id);
             }
         }
@@ -170,8 +171,8 @@ fn describe_rebuild(topic: &str) -> String {
 fn describe_divergence(topic: &str) -> String {
     format!(
         "no ACLs, configs or group offsets are copied, because the source has lost records of {topic} that this cluster \
-         has, as after a restore or an unclean election; keep them with `failover`, or accept the source's state with \
-         `resync` or --exclude-topics"
+         has, as after a restore or an unclean election; keep this cluster's state with `failover` for all topics, or \
+         accept the source's with `resync` or --exclude-topics"
     )
 }
 

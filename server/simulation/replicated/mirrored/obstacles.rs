@@ -287,6 +287,23 @@ fn a_source_with_an_older_leader_epoch_is_damaged() {
 }
 
 #[test]
+fn a_source_stays_damaged_after_the_failover_of_one_topic() {
+    let pair = Pair::with_authorizers(1, 1);
+    [TOPIC, OUTPUT].into_iter().for_each(|topic| pair.source.create_topic(topic, &[1], &[]));
+    pair.source.produce(5);
+    pair.source.back_up();
+    pair.source.produce(5);
+    mirror_a_denial(&pair);
+    pair.source.lose_history(true);
+    pair.mirror.wait_for_stop();
+    pair.mirror.act(Action::Failover(Some(vec![TOPIC.to_owned()])));
+    assert_denial_stays(&pair);
+    pair.mirror.try_exclude(TOPIC).expect("the cluster has level 2");
+    pair.world.run_for(ms(15_000));
+    assert!(pair.mirror.acls().is_empty(), "the exclusion accepts the source's state");
+}
+
+#[test]
 fn the_records_of_a_restored_primary_are_not_counted_as_none() {
     let pair = Pair::in_sync(&[]);
     pair.source.back_up();

@@ -25,6 +25,8 @@ use crate::mirror::memory::Charge;
 /// The code with which a filter matches every value.
 const ANY: i8 = 1;
 const ANY_USER: &str = "User:*";
+/// The principal of the denials that [`SourceAcls::add_substitutes`] adds. No client is expected to have it.
+const SUBSTITUTE_USER: &str = "User:corelog-mirror-substitute";
 const MAX_ACLS_PER_REQUEST: usize = 500;
 /// The most topics with the prefix of an ACL among which a copy is sought.
 const MAX_PREFIXED_TOPICS: usize = 16;
@@ -139,6 +141,29 @@ impl SourceAcls {
         obstacles.min_by_key(|(acl, _)| acl.rule.permission)
     }
 
+    /// Adds a denial for [`SUBSTITUTE_USER`] on the resource of each ACL that the round will not copy. With
+    /// `allow.everyone.if.no.acl.found`, a resource without any ACL would be open to every user.
+    fn add_substitutes(&mut self, mirroring: &Mirroring, image: &MetadataImage, adds_allows: bool) -> Result<()> {
+        let rule = AclRule {
+            principal: SUBSTITUTE_USER.to_owned(),
+            host: "*".to_owned(),
+            operation: Operation::All,
+            permission: Permission::Deny,
+        };
+        let mut substitutes = BTreeSet::new();
+        for acl in &self.0 {
+            let is_withheld = !adds_allows && acl.rule.permission == Permission::Allow && !image.acls.contains(acl);
+            if (is_withheld || !can_store(image, acl))
+                && substitutes.insert(AclBinding { resource: acl.resource.clone(), rule: rule.clone() })
+            {
+                let bytes = ACL_BYTES + acl.resource.name.len() + SUBSTITUTE_USER.len();
+                mirroring.memory.grow(&mut self.1, bytes, "ACLs")?;
+            }
+        }
+        self.0.extend(substitutes);
+        Ok(())
+    }
+
     /// Returns true if an ACL keeps every user from writing to `topic`.
     pub(super) fn has_fence_for(&self, topic: &str) -> bool {
         self.0.iter().filter(|acl| is_fence(acl)).any(|AclBinding { resource, .. }| match resource.pattern {
@@ -169,10 +194,14 @@ pub(super) async fn check_direction(mirroring: &Mirroring, brokers: &mut SourceB
 pub(super) async fn copy(runner: &Runner, brokers: &mut SourceBrokers, term: &Term) -> Result<()> {
     let mirroring = &runner.mirroring;
     check_direction(mirroring, brokers).await?;
-    let source = SourceAcls::read(mirroring, brokers, true).await?;
+    let mut source = SourceAcls::read(mirroring, brokers, true).await?;
     let image = mirroring.image();
     let yield_budget = YieldBudget::new(mirroring.io());
     yield_budget.spend(source.0.len() + image.acls.len()).await;
+    let adds_allows = source.first_obstacle(&image).is_none_or(|(acl, _)| acl.rule.permission == Permission::Allow);
+    if image.broker_values(&mirroring.core.config().settings).boolean("allow.everyone.if.no.acl.found") {
+        source.add_substitutes(mirroring, &image, adds_allows)?;
+    }
     let mut fences = Listed::default();
     for AclBinding { resource, .. } in source.0.iter().filter(|acl| is_fence(acl) && !image.acls.contains(acl)) {
         fences.add(|| {
@@ -212,7 +241,7 @@ pub(super) async fn copy(runner: &Runner, brokers: &mut SourceBrokers, term: &Te
     let denied = change(true, Permission::Deny).await;
     change(false, Permission::Allow).await?;
     denied?;
-    if source.first_obstacle(&image).is_none_or(|(acl, _)| acl.rule.permission == Permission::Allow) {
+    if adds_allows {
         change(true, Permission::Allow).await?;
         change(false, Permission::Deny).await?;
     }

@@ -133,6 +133,25 @@ fn a_missing_authorizer_stops_the_promotion_but_not_the_offsets() {
 }
 
 #[test]
+fn a_withheld_permission_does_not_leave_its_topic_open() {
+    let pair = Pair::stopped(1, 1, 1);
+    for side in [&pair.source, &pair.mirror] {
+        side.enable_authorizer();
+        side.set_setting("allow.everyone.if.no.acl.found", "true");
+        side.start();
+    }
+    pair.source.create_topic(TOPIC, &[1], &[]);
+    [deny("Role:guest", "*"), allow("User:reader")].into_iter().for_each(|acl| pair.source.add_acl(acl));
+    pair.mirror.create_mirror(with_acls());
+    pair.mirror.wait_for_problem("no new Allow ACL is copied");
+    let expected = [deny("Role:guest", "*"), deny("User:corelog-mirror-substitute", "*")];
+    assert_eq!(Vec::from_iter(pair.mirror.acls()), expected);
+    pair.source.delete_acl(deny("Role:guest", "*"));
+    pair.world.run_for(ms(15_000));
+    assert_eq!(pair.mirror.acls(), pair.source.acls());
+}
+
+#[test]
 fn a_permission_that_only_the_standby_has_is_named() {
     let pair = Pair::with_authorizers(1, 1);
     pair.source.create_topic(TOPIC, &[1], &[]);

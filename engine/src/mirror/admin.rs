@@ -29,7 +29,7 @@ use super::api::{
 };
 use super::patterns::Patterns;
 use super::progress::{self, partitions_of};
-use super::rounds::trial;
+use super::rounds::{read_source_starts, trial};
 use super::source::{Source, SourceConnection, TopicMetadata, describe};
 use super::{Mirroring, Snapshot, configs, digests, lock, runner};
 
@@ -291,6 +291,7 @@ impl Call<'_> {
             names.iter().map(|name| Ok((name.as_str(), find(name)?))).collect::<Result<BTreeMap<_, _>, ApiError>>()?;
         let mut connection = self.source()?.bootstrap().await.map_err(failed)?;
         let metadata = connection.metadata(&topics.keys().copied().collect()).await.map_err(failed)?;
+        let starts = Box::pin(read_source_starts(self.source()?, self.image, &metadata)).await;
         let ids = topics.values().flat_map(|topic| partitions_of(self.image, topic.id));
         let progress = progress::ask(self.mirroring, self.image, ids).await;
         let yield_budget = YieldBudget::new(self.mirroring.io());
@@ -305,9 +306,14 @@ impl Call<'_> {
                 Some(source) => self.cuts_of(&mut connection, topic, source).await,
                 None => Err(anyhow!("the topic has no cuts")),
             };
+            let source_start = |partition: i32| starts.get(&PartitionId { topic_id: topic.id, partition }).copied();
             let stranded_offsets = match is_copy {
                 true => source.is_some_and(|source| self.is_unchanged_copy(topic, source, &progress)).then_some(0),
-                false => cuts.as_ref().ok().zip(logs.as_deref()).and_then(|(cuts, logs)| count_stranded(cuts, logs)),
+                false => cuts
+                    .as_ref()
+                    .ok()
+                    .zip(logs.as_deref())
+                    .and_then(|(cuts, logs)| count_stranded(cuts, logs, source_start)),
             };
             let sentence = |error| failed(error).message.unwrap_or_default().to_string();
             let change = match source {
@@ -417,12 +423,18 @@ impl Call<'_> {
     }
 }
 
-/// Returns the offsets of `logs` beyond the source's `cuts`, including all of a partition that the source has not
-/// copied. Returns `None` if a log has lost its history, because its records below the cut may then be others (M27).
-fn count_stranded(cuts: &Cuts, logs: &[&MirrorProgress]) -> Option<u64> {
-    let stranded = |(partition, log): (usize, &&MirrorProgress)| {
+/// Returns the offsets of `logs` that the source does not have: those beyond its `cuts`, those below its log starts,
+/// and all of a partition that it has not copied. Returns `None` if a start is unknown, or if a log has lost its
+/// history, because its records below the cut may then be others (M27).
+fn count_stranded(cuts: &Cuts, logs: &[&MirrorProgress], source_start: impl Fn(i32) -> Option<i64>) -> Option<u64> {
+    let mut total = 0_u64;
+    for (partition, log) in logs.iter().enumerate() {
         let cut = cuts.partitions.get(partition).map_or(0, |(cut, _)| *cut);
-        (log.end >= cut && !cuts.has_diverged).then(|| log.end.saturating_sub(cut.max(log.start)).max(0) as u64)
-    };
-    logs.iter().enumerate().map(stranded).try_fold(0, |total, offsets| Some(u64::saturating_add(total, offsets?)))
+        if log.end < cut || cuts.has_diverged {
+            return None;
+        }
+        let shared = if cut > log.start { cut - source_start(partition as i32)?.clamp(log.start, cut) } else { 0 };
+        total = total.saturating_add((log.end - log.start - shared).max(0) as u64);
+    }
+    Some(total)
 }

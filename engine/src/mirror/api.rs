@@ -146,7 +146,7 @@ pub struct TopicOutcome {
     pub topic: String,
     /// The number of local offsets that a resync deletes, or that an attach keeps. `None` if a leader did not respond.
     pub offsets: Option<u64>,
-    /// The number of those offsets that the source has never had. `None` if they cannot be counted.
+    /// The number of those offsets that the source has never had, or has deleted. `None` if they cannot be counted.
     #[serde(default)]
     pub stranded_offsets: Option<u64>,
     /// The reason why the topic is left unchanged, as a sentence.

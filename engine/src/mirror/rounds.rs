@@ -27,7 +27,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, anyhow};
 use barrier::Round;
 use brokers::{Lookup, SourceBrokers};
-use engine_client::metadata::LATEST;
+use engine_client::metadata::{EARLIEST, LATEST};
 use engine_control::controller::mirrors::{MirrorChange, Term};
 use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::mirrors::{Mirror, MirroredTopic, Phase};
@@ -420,6 +420,27 @@ async fn read_new_ends(
         }
     }
     survey.ends.extend(brokers.list_offsets(&lookups, LATEST, false).await.0);
+}
+
+/// Returns the source's log start offsets for the local topics in `metadata` that are not copies. A partition whose
+/// leader does not answer is left out.
+pub(super) async fn read_source_starts(
+    source: Source,
+    image: &MetadataImage,
+    metadata: &SourceMetadata,
+) -> BTreeMap<PartitionId, i64> {
+    let mut lookups = Vec::new();
+    for (name, found) in &metadata.topics {
+        if let Ok(found) = found
+            && let Some(topic) = image.topic(name)
+            && !image.mirrors.is_copying(topic.id)
+        {
+            lookups.extend(Lookup::all(image, topic.id, found));
+        }
+    }
+    let mut brokers = SourceBrokers::new(source);
+    brokers.set_addresses(metadata);
+    brokers.list_offsets(&lookups, EARLIEST, false).await.0
 }
 
 /// Returns the number of the topic's first partitions that are or have been copies.

@@ -101,7 +101,7 @@ impl SourceBrokers {
         }
     }
 
-    fn set_addresses(&mut self, metadata: &SourceMetadata) {
+    pub(super) fn set_addresses(&mut self, metadata: &SourceMetadata) {
         self.addresses = metadata.brokers.clone();
         let known = BTreeSet::from_iter(self.addresses.values());
         self.connections.retain(|address, _| address.as_ref().is_none_or(|address| known.contains(address)));

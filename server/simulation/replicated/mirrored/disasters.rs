@@ -265,8 +265,9 @@ impl Run {
         mirror.create_mirror(settings(&format!("{TOPIC}|{OUTPUT}")));
         for topic in [TOPIC, OUTPUT] {
             mirror.set_config_of(topic, "read.only", "true");
+            let deleted = (source.offsets(topic).start - mirror.offsets(topic).start).max(0) as u64;
             let outcome = mirror.replace(topic, true);
-            assert_eq!(outcome.stranded_offsets, Some(count as u64), "M27: {outcome:?}");
+            assert_eq!(outcome.stranded_offsets, Some(count as u64 + deleted), "M27: {outcome:?}");
             assert_eq!(outcome.refusal.is_some(), count > 0, "M21: {outcome:?}");
             if count > 0 {
                 assert_eq!(mirror.replace(topic, false).refusal, None);

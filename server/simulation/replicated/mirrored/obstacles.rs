@@ -323,6 +323,18 @@ fn a_source_stays_damaged_after_the_failover_of_one_topic() {
 }
 
 #[test]
+fn a_return_counts_the_records_that_the_standby_has_deleted() {
+    let pair = Pair::in_sync(&[]);
+    pair.mirror.fail_over();
+    assert_eq!(pair.mirror.delete_records(4), ErrorCode::None);
+    pair.source.set_config("read.only", "true");
+    let pair = pair.reversed();
+    pair.mirror.create_mirror(settings(".*"));
+    let outcome = pair.mirror.replace(TOPIC, true);
+    assert_eq!((outcome.stranded_offsets, outcome.refusal), (Some(4), None));
+}
+
+#[test]
 fn the_records_of_a_restored_primary_are_not_counted_as_none() {
     let pair = Pair::in_sync(&[]);
     pair.source.back_up();

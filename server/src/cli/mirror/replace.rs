@@ -142,6 +142,10 @@ impl Replacement {
             let warning = "Warning: the source has lost its history. After the resync, the mirror copies its ACLs, configs \
                            and group offsets again, and removes those that the source has lost.";
             parts.extend(status.is_source_damaged.then(|| warning.to_owned()));
+        } else if plan.accepted.iter().any(|it| it.stranded_offsets != Some(0)) {
+            let warning = "Warning: a copy deletes the records that its source has deleted, for example by retention or \
+                           --max-disk. The offsets that are NOT ON THE SOURCE are lost. Save them first.";
+            parts.push(warning.to_owned());
         }
         parts.join("\n\n") + "\n"
     }
@@ -153,7 +157,7 @@ impl Replacement {
             Replacement::Resync => {
                 let stranded = match topics.iter().map(|it| it.stranded_offsets).sum::<Option<u64>>() {
                     Some(0) => String::new(),
-                    Some(offsets) => format!(" The source has never had at least {}.", count(offsets, "offset")),
+                    Some(offsets) => format!(" The source is missing at least {}.", count(offsets, "offset")),
                     None => " The records that the source does not have could not be counted.".to_owned(),
                 };
                 format!("Delete {amount} with {records}, and copy from the source again?{stranded}")

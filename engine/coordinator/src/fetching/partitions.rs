@@ -82,6 +82,8 @@ pub enum Placeholders {
     /// As they are stored.
     #[default]
     Stored,
+    /// As they are stored, but a read that finds only fillers continues with the records that follow them.
+    Markers,
     /// A filler takes the place of each reset marker.
     Fillers,
     /// They are left out. If no record follows them, the log seems to end at the reader's offset.

@@ -649,7 +649,7 @@ fn placeholders_for(context: &RequestContext, session_epoch: i32) -> Placeholder
     match context.version {
         _ if context.client_id() == engine::mirror::CLIENT_ID => Placeholders::Stored,
         ..=10 if session_epoch == fetch_session::LAST_EPOCH => Placeholders::Omitted,
-        ..=11 => Placeholders::Stored,
+        ..=11 => Placeholders::Markers,
         _ => Placeholders::Fillers,
     }
 }

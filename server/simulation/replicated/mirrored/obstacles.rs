@@ -85,6 +85,29 @@ fn each_kind_of_client_passes_the_reset_marker_without_a_record() {
 }
 
 #[test]
+fn a_client_that_cannot_pass_a_filler_gets_the_next_record() {
+    let pair = Pair::start(1, 1);
+    let configs = [("cleanup.policy", "compact"), ("segment.ms", "500"), ("min.cleanable.dirty.ratio", "0.01")];
+    pair.source.create_topic(TOPIC, &[1], &configs);
+    pair.source.send(TOPIC, pair.source.batch((-1, -1), "kept", Some(1)), false).expect("the topic is writable");
+    pair.source.produce(10);
+    let has_gap = (0..30).any(|_| {
+        pair.world.run_for(ms(600));
+        pair.source.produce(1);
+        pair.source.read(TOPIC).batches.range(1..10).next().is_none()
+    });
+    assert!(has_gap, "the source has not compacted its log");
+    pair.source.set_config("cleanup.policy", "delete");
+    pair.mirror.create_mirror(settings(".*"));
+    pair.mirror.sync();
+    assert_eq!(fetch(&pair.mirror, 12, 1).1, [(1, 0)]);
+    for version in [4, 11] {
+        let (_, found) = fetch(&pair.mirror, version, 1);
+        assert!(matches!(found[..], [(10.., 1)]), "version {version} returns {found:?}");
+    }
+}
+
+#[test]
 fn ranges_and_exclusions_wait_for_level_2() {
     let pair = Pair::stopped(1, 1, 1);
     pair.mirror.set_setting(MAX_VERSION, "1");

@@ -64,6 +64,18 @@ pub(crate) fn omit_placeholders(records: &mut Vec<Bytes>) -> Option<i64> {
     end
 }
 
+/// Returns the end offset of `records` if they have batches, and none of these has a record.
+pub(crate) fn end_if_only_fillers(records: &[Bytes]) -> Option<i64> {
+    let mut end = None;
+    for batch in records.iter().flat_map(|chunk| batches(chunk).map_while(Result::ok)) {
+        if batch.record_count() > 0 {
+            return None;
+        }
+        end = Some(batch.last_offset() + 1);
+    }
+    end
+}
+
 fn replace(
     records: &mut Vec<Bytes>,
     is_replaced: fn(&BatchView<'_>) -> bool,

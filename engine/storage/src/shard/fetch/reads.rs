@@ -24,7 +24,7 @@ use crate::shard::message::{EpochEnd, EpochEndResult, LogStateRequest, Parts, Re
 /// rest of the response. Once the limit is reached, the remaining partitions return no records.
 const MAX_MISSES: usize = 4;
 
-/// Maximum number of reads of one partition in search of a record, for a client that gets no placeholders.
+/// Maximum number of reads of one partition in search of a record, for a client that cannot pass a placeholder.
 const MAX_PLACEHOLDER_READS: usize = 64;
 
 /// Maximum number of further partitions that a fetch reads while one partition waits for the disk.
@@ -120,6 +120,9 @@ impl Fetcher {
         let mut part = self.read_replica(from, read_committed, left, at_least_one).await;
         match from.placeholders {
             _ if part.records.is_empty() => {}
+            Placeholders::Markers if gaps::end_if_only_fillers(&part.records).is_some() => {
+                part = Box::pin(self.read_past_fillers(from, part, read_committed, (left, at_least_one))).await;
+            }
             Placeholders::Fillers if self.may_have_placeholders(from, &part) => {
                 gaps::hide_reset_markers(&mut part.records)
             }
@@ -164,6 +167,27 @@ impl Fetcher {
             }
             let next = ReadFrom { offset, last_fetched_epoch: -1, ..*from };
             part = self.read_replica(&next, read_committed, left, at_least_one).await;
+        }
+        part
+    }
+
+    /// Reads on while `part` has only fillers. Returns the last fillers if no later batch can be read now, because most
+    /// clients advance over them.
+    async fn read_past_fillers(
+        &self,
+        from: &ReadFrom,
+        mut part: ReadPart,
+        read_committed: bool,
+        (left, at_least_one): (usize, bool),
+    ) -> ReadPart {
+        for _ in 0..MAX_PLACEHOLDER_READS {
+            let Some(offset) = gaps::end_if_only_fillers(&part.records) else { break };
+            let next = ReadFrom { offset, last_fetched_epoch: -1, ..*from };
+            let following = self.read_replica(&next, read_committed, left, at_least_one).await;
+            if following.records.is_empty() {
+                break;
+            }
+            part = following;
         }
         part
     }

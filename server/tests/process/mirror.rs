@@ -211,3 +211,65 @@ fn every_plan_names_the_denials_that_are_not_copied() {
     new.cli.ok(deny);
     await_some("the warning to end", || (!new.cli.ok("mirror status m").contains(warning)).then_some(()));
 }
+
+#[test]
+#[ignore = "long"]
+fn no_command_gives_an_all_clear_while_records_are_missing() {
+    let old = Site::start("mirror-missing-old", "");
+    let new = Site::start("mirror-missing-new", "");
+    for topic in ["orders", "taken"] {
+        old.cli.ok(&format!("topic create {topic}"));
+    }
+    new.cli.ok("topic create taken");
+    new.write_source("m", old.broker.address, "");
+    new.cli.ok("mirror create m --topics .*");
+    new.cli.fails("mirror sync m --timeout 1m", 3, "taken has no copy");
+    assert_has(&new.cli.run("mirror failover m --dry-run").expect_status(3).stdout, &["no copy of taken"]);
+    new.cli.ok("mirror alter m --exclude-topics taken");
+    new.cli.ok("mirror sync m --timeout 1m");
+
+    old.cli.ok("topic delete orders --yes");
+    old.cli.ok("topic create orders");
+    produce(&old.cli, "orders", numbers(0..30));
+    await_some("the partition to stop", || {
+        (new.cli.json("mirror status m")["partitions"]["stopped"] == 1).then_some(())
+    });
+    new.cli.fails("mirror sync m --timeout 1m", 3, "orders has been created again");
+}
+
+#[test]
+#[ignore = "long"]
+fn a_tiered_copy_keeps_its_configs_and_is_not_promoted_without_compaction() {
+    let old = Site::start("mirror-tiered-old", "");
+    let store = old.folder.path("store");
+    fs::create_dir(&store).expect("the folder is writable");
+    let new = Site::start("mirror-tiered-new", &format!("--remote-store file://{}", store.display()));
+    old.cli.ok("topic create orders");
+    new.write_source("m", old.broker.address, "");
+    new.cli.ok("mirror create m --topics orders");
+    new.cli.ok("mirror sync m --timeout 1m");
+    new.cli.ok("topic alter orders -c remote.storage.enable=true -c min.insync.replicas=1 --yes");
+    new.cli.ok("mirror resync m --topics orders --yes");
+    assert_has(&new.cli.ok("topic describe orders"), &["remote.storage.enable", "min.insync.replicas"]);
+
+    old.cli.ok("topic alter orders -c cleanup.policy=compact --yes");
+    new.cli.ok("mirror promote m --unfenced --yes --no-wait");
+    await_some("the promotion to wait for the configs", || {
+        new.cli.run("mirror status m").stdout.contains("has other configs").then_some(())
+    });
+}
+
+#[test]
+#[ignore = "long"]
+fn a_small_node_verifies_many_compacted_partitions() {
+    let old = Site::start("mirror-verify-old", "");
+    let new = Site::start("mirror-verify-new", "");
+    old.cli.ok("topic create prices -p 12 -c cleanup.policy=compact");
+    for partition in 0..12 {
+        produce(&old.cli, &format!("prices -p {partition} --key-separator :"), "a:1\n");
+    }
+    new.write_source("m", old.broker.address, "");
+    new.cli.ok("mirror create m --topics prices");
+    new.cli.ok("mirror sync m --timeout 1m");
+    assert_has(&new.cli.ok("mirror verify m"), &["12 offsets in 12 partitions", "matches the source"]);
+}

@@ -10,6 +10,7 @@ use wire::protocol::messages::alter_client_quotas::{
 use wire::protocol::messages::create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic};
 use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
 use wire::protocol::messages::produce::{PartitionProduceData, ProduceRequest, ProduceResponse, TopicProduceData};
+use wire::protocol::messages::share_group_heartbeat::{ShareGroupHeartbeatRequest, ShareGroupHeartbeatResponse};
 use wire::protocol::messages::update_features::{FeatureUpdateKey, UpdateFeaturesRequest, UpdateFeaturesResponse};
 use wire::protocol::{ErrorCode, Records};
 use wire::record::batches;
@@ -471,6 +472,22 @@ fn a_promotion_waits_for_equal_configs() {
     pair.source.delete_acl(deny("User:*", "*"));
     pair.mirror.wait_until_writable();
     assert_eq!(pair.mirror.configs()["retention.ms"], "3600000");
+}
+
+#[test]
+fn a_share_group_is_named_as_not_copied() {
+    let pair = Pair::in_sync(&[]);
+    pair.source.retry("a share group", async |router| {
+        let request = ShareGroupHeartbeatRequest {
+            group_id: "workers".into(),
+            member_id: "member".into(),
+            subscribed_topic_names: Some(vec![TOPIC.into()]),
+            ..Default::default()
+        };
+        let reply = router.request_coordinator("workers", &request, 1).await?;
+        require(reply.message::<ShareGroupHeartbeatResponse<'_>>().error_code == 0)
+    });
+    assert_eq!(pair.mirror.wait_for("a warning", |status| status.share_groups > 0).some_share_groups, ["workers"]);
 }
 
 #[test]

@@ -3,9 +3,9 @@
 use std::fs;
 use std::process::Command;
 
-use crate::broker::{Broker, Exited, Folder};
+use crate::broker::{Broker, Exited, Folder, await_some};
 use crate::cli::Cli;
-use crate::client::Client;
+use crate::client::{Client, TOPIC};
 use crate::commands::{numbers, produce, single_node};
 use crate::metrics::{get, http_address};
 use crate::security::write_file;
@@ -14,7 +14,10 @@ use crate::security::write_file;
 fn start(folder: &Folder, threads: usize, network: usize, flags: &[&str]) -> Result<Broker, Exited> {
     let list = |count| vec![engine_runtime::io::linux::inherited_cpus()[0].to_string(); count].join(",");
     let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
-    command.args(["--cores", &list(threads), "--memory", "2GiB", "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"]);
+    command.args(["--cores", &list(threads), "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0"]);
+    if !flags.contains(&"--memory") {
+        command.args(["--memory", "2GiB"]);
+    }
     if network > 0 {
         command.args(["--network-cores", &list(network)]);
     }
@@ -96,4 +99,23 @@ fn a_network_core_serves_the_commands_of_a_mirror() {
         cli.ok(&format!("mirror {words}"));
     }
     assert_eq!(cli.ok("topic consume orders"), numbers(0..10));
+}
+
+#[test]
+fn a_network_core_verifies_a_large_batch_that_a_shard_has_uploaded() {
+    let folder = Folder::new("network-tiered");
+    fs::create_dir(folder.path("store")).expect("the folder is writable");
+    let url = format!("file://{}", folder.path("store").display());
+    let flags = ["--memory", "512MiB", "--remote-store", &url, "--set", "remote.log.manager.task.interval.ms=100"];
+    let broker = start(&folder, 16, 15, &flags).expect("the broker starts");
+    let cli = Cli::new(broker.address);
+    let sizes = "-c segment.bytes=16777216 -c max.message.bytes=16000000";
+    cli.ok(&format!("topic create {TOPIC} -c remote.storage.enable=true {sizes}"));
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
+    let value = vec![7; 10_000_000];
+    for offset in 0..2 {
+        assert_eq!(client.produce(&value).expect("the broker responds"), (0, offset));
+    }
+    await_some("the upload", || (cli.json("remote status")["partitions"][0]["remote_end_offset"] == 1).then_some(()));
+    cli.ok("remote verify");
 }

@@ -166,10 +166,13 @@ impl Side {
 }
 
 impl Pair {
-    /// Starts two clusters with authorizers. The source is a single node.
+    /// Starts two clusters with authorizers. The source is a single node. One seed in four has network cores.
     pub(super) fn with_authorizers(seed: u64, mirror_brokers: usize) -> Pair {
         let pair = Pair::stopped(seed, 1, mirror_brokers);
         for side in [&pair.source, &pair.mirror] {
+            for broker in side.cluster.brokers() {
+                *broker.network_cores.borrow_mut() = Box::new(move || usize::from(seed % 4 == 3));
+            }
             side.enable_authorizer();
             side.start();
         }

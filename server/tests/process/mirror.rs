@@ -253,6 +253,8 @@ fn a_tiered_copy_keeps_its_configs_and_is_not_promoted_without_compaction() {
     assert_has(&new.cli.ok("topic describe orders"), &["remote.storage.enable", "min.insync.replicas"]);
 
     old.cli.ok("topic alter orders -c cleanup.policy=compact --yes");
+    old.cli.ok("topic alter orders --partitions 2 --yes");
+    await_some("the new partition", || (new.cli.json("mirror status m")["partitions"]["mirroring"] == 2).then_some(()));
     new.cli.ok("mirror promote m --unfenced --yes --no-wait");
     await_some("the promotion to wait for the configs", || {
         new.cli.run("mirror status m").stdout.contains("has other configs").then_some(())

@@ -169,7 +169,9 @@ impl TopicCopier {
                         self.last_refreshed = name.clone();
                     }
                     if has_turn || is_incomplete || needs_epoch || matches!(mirrored.phase, Phase::Promoting { .. }) {
-                        let takes_configs = survey.trust == Trust::Everything && !survey.diverged.contains(&id);
+                        let is_trusted = survey.trust == Trust::Everything && !survey.diverged.contains(&id);
+                        // A refused config would fail the new partitions too (M28), so a later round copies it.
+                        let takes_configs = is_trusted && !is_incomplete;
                         candidates.push(Candidate { name, source, is_incomplete, takes_configs });
                     }
                 }

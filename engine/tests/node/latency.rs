@@ -83,7 +83,7 @@ fn check_quarter_load(profile: DiskProfile, shards: usize, work: Background) -> 
         let mut checked = 0;
         machine.sample_until(&load, || {
             let count = load.count();
-            let is_due = std::mem::replace(&mut checked, count) != count && count % 10 == 0;
+            let is_due = std::mem::replace(&mut checked, count) != count && count.is_multiple_of(10);
             count >= max_batches || is_due && progress() >= bytes
         })
     };

@@ -203,7 +203,6 @@ pub(super) fn assess_iops(iops: u64, dir: &Path, shards: usize) -> Outcome {
 }
 
 /// Returns the small durable overwrites per second that `file` takes in parallel. Its first `bytes` are allocated.
-#[expect(clippy::disallowed_methods, reason = "a subcommand has no Io")]
 fn measure_iops(file: &File, block: &[u8], bytes: u64) -> io::Result<u64> {
     let start = linux::now();
     let blocks_per_writer = bytes / (BLOCK * PARALLEL_WRITES) as u64;

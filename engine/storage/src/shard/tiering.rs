@@ -70,8 +70,8 @@ impl RemoteTier {
             if events.claim_warning(NodeWarning::RemoteStore, io.now()) {
                 tracing::error!(
                     "the remote store is not usable for a request ({error}); the work that needs it will be \
-                         retried. Run `corelog remote status`, and check --remote-store, the credentials, the policies \
-                         and the network"
+                     retried. Run `corelog remote status`, and check --remote-store, the credentials, the policies \
+                     and the network"
                 );
             }
         });

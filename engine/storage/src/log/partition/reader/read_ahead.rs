@@ -180,6 +180,6 @@ async fn load(io: &Io, log: &SharedLog, opened: &OpenSegments, mut bounds: ReadB
         io.stats().reads.disk_bytes.add(len as u64);
         load.finish(ranges.iter().map_while(|range| super::verified(&bytes, start, range)).collect(), false);
     };
-    join_all(loads.into_iter().map(|load| read(load))).await;
+    join_all(loads.into_iter().map(read)).await;
     Some(())
 }

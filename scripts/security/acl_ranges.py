@@ -102,6 +102,8 @@ INTENDED_DIFFERENCES = {
     # Corelog compares a single address by its value. Kafka compares the text with Java's spelling of the address.
     "Allow '::1'": dict.fromkeys(["Fetch", "InitProducerId"], "::1"),
     "Allow '::ffff:127.0.0.1'": dict.fromkeys(["Fetch", "InitProducerId"], "127.0.0.1 127.0.0.1d"),
+    # Both ignore the zone of a range. Kafka also requires the interface to exist, which depends on the machine.
+    "Allow 'fe80::%missing/64'": {"CreateAcls": "accepted", "DescribeAcls": "unchanged", "Fetch": "fe80::1"},
 }
 
 

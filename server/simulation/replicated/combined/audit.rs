@@ -155,6 +155,9 @@ async fn check_lag(workload: &Rc<Workload>, router: &mut Router) {
         router.back_off().await;
         targets = workload.targets(router);
     }
+    for target in &targets {
+        skip_late_markers(workload, router, target.id).await;
+    }
     let mut producer = Producer::new(workload, router).await;
     for target in &targets {
         let batch = producer.batch(router, target, 3, 10, None);
@@ -180,6 +183,25 @@ async fn check_lag(workload: &Rc<Workload>, router: &mut Router) {
             router.io.sleep(ms(1_000)).await;
         }
         assert_eq!(mismatch, None, "wrong lag of the {group}");
+    }
+}
+
+/// Advances the partition's entry in [`Workload::end_offsets`] to the log end, if no record is in between. The
+/// coordinator can write a marker after the producers have stopped, and the share group may have passed it.
+async fn skip_late_markers(workload: &Workload, router: &mut Router, id: PartitionId) {
+    let Some(offset) = workload.end_offsets.borrow().get(&id).copied() else { return };
+    let read = async |router: &mut Router| {
+        let target = find(workload, router, id).await?;
+        if workload.list_offset(router, &target, LATEST).await? == offset {
+            return Ok(None);
+        }
+        Ok(fetch(workload, router, target.view.leader, &[(target.clone(), offset)], true).await?.pop())
+    };
+    if let Some(Fetched::Records { records, next, .. }) = retry(router, read).await
+        && records.is_empty()
+    {
+        tracing::info!(?id, offset, next, "the log has grown without a record");
+        workload.end_offsets.borrow_mut().insert(id, next);
     }
 }
 

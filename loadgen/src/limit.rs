@@ -145,7 +145,10 @@ fn disk_at_iops_limit(cluster: &ClusterLoad) -> Option<Limit> {
         count(iops),
         number(disk.write_ms)
     );
-    let journal_iops = ((iops / 200.0).round() * 100.0).max(100.0);
+    // Half of the limit with two significant digits, as the broker advises.
+    let half = (iops as u64 / 2).max(1);
+    let unit = 10u64.pow(half.ilog10().saturating_sub(1));
+    let journal_iops = (half + unit / 2) / unit * unit;
     let next = format!("Restart the broker with the flags that `corelog tune --journal-iops {journal_iops}` prints.");
     Some(limit(Resource::Disk, evidence, &next))
 }

@@ -24,7 +24,7 @@ use super::fetch_size::FetchSize;
 use super::link::{Lane, Link};
 use super::log_start::StartHold;
 use super::partition::PartitionCopy;
-use super::source::{Address, Source, SourceConnection, SourceMetadata, describe};
+use super::source::{Address, Source, SourceConnection, SourceMetadata, TopicMetadata, describe};
 use super::{Mirroring, SharedMirror};
 
 /// The memory of one partition in the copier, its link and its fetch session, in bytes.
@@ -66,7 +66,7 @@ pub(super) struct CopiedPartition {
     replaced_version: Option<u32>,
     /// Set until the metadata shows the stop.
     pub stop: Option<Stop>,
-    /// Since when every Metadata response has been without the topic.
+    /// Since when every Metadata response has been without the topic, or has had an older state of the partition.
     missing_since: Option<Instant>,
 }
 
@@ -282,8 +282,24 @@ impl Copier {
         self.take_back(partition, None);
     }
 
+    /// Returns true if the partition keeps failing, and the source lacks it or the leader epoch of its last batch. No
+    /// leader can then answer the check of M10.
+    fn is_older_than_copy(&self, source: &TopicMetadata, partition: &CopiedPartition) -> bool {
+        if partition.failures < FAILURES_BEFORE_REPORT {
+            return false;
+        }
+        let Some((_, source_epoch)) = source.leaders.get(partition.at.id.partition as usize) else { return true };
+        self.mirroring.core.shard().mirrored_log(partition.at).is_ok_and(|log| {
+            let epoch = self.mirroring.image().mirrors.position(partition.at.id).last_epoch(log.committed_end, None);
+            log.committed_end > 0 && (0..epoch).contains(source_epoch)
+        })
+    }
+
     fn route_by(self: &Rc<Copier>, mut partition: CopiedPartition, metadata: &SourceMetadata) {
         let missing = match metadata.topics.get(&*partition.topic) {
+            Some(Ok(topic)) if topic.is_topic(partition.source_id) && self.is_older_than_copy(topic, &partition) => {
+                (StopReason::Diverged, "the source has lost the partition or its last leader epoch, as after a restore")
+            }
             Some(Ok(topic)) if topic.is_topic(partition.source_id) => {
                 partition.missing_since = None;
                 if planted!(MirrorMatchesTopicByName) {

@@ -25,7 +25,7 @@ use crate::mirror::memory::Charge;
 /// The code with which a filter matches every value.
 const ANY: i8 = 1;
 const ANY_USER: &str = "User:*";
-/// The principal of the denials that [`SourceAcls::add_substitutes`] adds. No client is expected to have it.
+/// The principal of the denials that [`substitute_for`] returns. No client is expected to have it.
 const SUBSTITUTE_USER: &str = "User:corelog-mirror-substitute";
 const MAX_ACLS_PER_REQUEST: usize = 500;
 /// The most topics with the prefix of an ACL among which a copy is sought.
@@ -144,18 +144,10 @@ impl SourceAcls {
     /// Adds a denial for [`SUBSTITUTE_USER`] on the resource of each ACL that the round will not copy. With
     /// `allow.everyone.if.no.acl.found`, a resource without any ACL would be open to every user.
     fn add_substitutes(&mut self, mirroring: &Mirroring, image: &MetadataImage, adds_allows: bool) -> Result<()> {
-        let rule = AclRule {
-            principal: SUBSTITUTE_USER.to_owned(),
-            host: "*".to_owned(),
-            operation: Operation::All,
-            permission: Permission::Deny,
-        };
         let mut substitutes = BTreeSet::new();
         for acl in &self.0 {
             let is_withheld = !adds_allows && acl.rule.permission == Permission::Allow && !image.acls.contains(acl);
-            if (is_withheld || !can_store(image, acl))
-                && substitutes.insert(AclBinding { resource: acl.resource.clone(), rule: rule.clone() })
-            {
+            if (is_withheld || !can_store(image, acl)) && substitutes.insert(substitute_for(acl)) {
                 let bytes = ACL_BYTES + acl.resource.name.len() + SUBSTITUTE_USER.len();
                 mirroring.memory.grow(&mut self.1, bytes, "ACLs")?;
             }
@@ -171,6 +163,13 @@ impl SourceAcls {
             PatternType::Prefixed => topic.starts_with(&resource.name),
         })
     }
+}
+
+/// Returns a denial that affects no client, but keeps the resource of `acl` from being without ACLs.
+fn substitute_for(acl: &AclBinding) -> AclBinding {
+    let principal = SUBSTITUTE_USER.to_owned();
+    let rule = AclRule { principal, host: "*".to_owned(), operation: Operation::All, permission: Permission::Deny };
+    AclBinding { resource: acl.resource.clone(), rule }
 }
 
 /// Checks that the source does not copy this cluster's ACLs. Each side would add again what the other has removed.
@@ -199,8 +198,17 @@ pub(super) async fn copy(runner: &Runner, brokers: &mut SourceBrokers, term: &Te
     let yield_budget = YieldBudget::new(mirroring.io());
     yield_budget.spend(source.0.len() + image.acls.len()).await;
     let adds_allows = source.first_obstacle(&image).is_none_or(|(acl, _)| acl.rule.permission == Permission::Allow);
+    // The substitutes that keep resources closed between the removal of an Allow and the addition of its successor.
+    let mut guards = BTreeSet::new();
     if image.broker_values(&mirroring.core.config().settings).boolean("allow.everyone.if.no.acl.found") {
         source.add_substitutes(mirroring, &image, adds_allows)?;
+        for (acl, _) in image.mirrors.acls.iter().filter(|(_, owner)| **owner == runner.name) {
+            if acl.rule.permission == Permission::Allow && !source.0.contains(acl) {
+                mirroring.memory.grow(&mut source.1, ACL_BYTES + acl.resource.name.len(), "ACLs")?;
+                guards.insert(substitute_for(acl));
+            }
+        }
+        guards.retain(|guard| !source.0.contains(guard) && !image.acls.contains(guard));
     }
     let mut fences = Listed::default();
     for AclBinding { resource, .. } in source.0.iter().filter(|acl| is_fence(acl) && !image.acls.contains(acl)) {
@@ -228,22 +236,29 @@ pub(super) async fn copy(runner: &Runner, brokers: &mut SourceBrokers, term: &Te
         let obsolete = owned.map(|(acl, _)| acl).filter(|acl| !source.0.contains(acl));
         let changed = source.0.iter().filter(is_missing).chain(obsolete);
         let changed = Vec::from_iter(changed.filter(|acl| acl.rule.permission == permission));
-        for chunk in changed.chunks(MAX_ACLS_PER_REQUEST) {
-            let acls = Vec::from_iter(chunk.iter().map(|acl| (*acl).clone()));
-            let change = match adds {
-                true => MirrorChange::Acls(term.clone(), acls, Vec::new()),
-                false => MirrorChange::Acls(term.clone(), Vec::new(), acls),
-            };
-            submit_one(mirroring, &runner.name, change).await.map_err(refused).context("cannot copy the ACLs")?;
-        }
-        anyhow::Ok(())
+        submit(runner, term, adds, &changed).await
     };
     let denied = change(true, Permission::Deny).await;
+    submit(runner, term, true, &Vec::from_iter(&guards)).await?;
     change(false, Permission::Allow).await?;
     denied?;
     if adds_allows {
         change(true, Permission::Allow).await?;
         change(false, Permission::Deny).await?;
     }
+    submit(runner, term, false, &Vec::from_iter(&guards)).await?;
     source.check_enforceable(mirroring)
+}
+
+/// Adds or removes ACLs of the mirror.
+async fn submit(runner: &Runner, term: &Term, adds: bool, acls: &[&AclBinding]) -> Result<()> {
+    for chunk in acls.chunks(MAX_ACLS_PER_REQUEST) {
+        let acls = Vec::from_iter(chunk.iter().map(|acl| (*acl).clone()));
+        let change = match adds {
+            true => MirrorChange::Acls(term.clone(), acls, Vec::new()),
+            false => MirrorChange::Acls(term.clone(), Vec::new(), acls),
+        };
+        submit_one(&runner.mirroring, &runner.name, change).await.map_err(refused).context("cannot copy the ACLs")?;
+    }
+    Ok(())
 }

@@ -57,6 +57,11 @@ fn assert_denial_stays(pair: &Pair) {
     assert!(pair.mirror.status().is_source_damaged);
 }
 
+/// Checks that a partition stops, so that `--max-disk` treats it as an only copy.
+fn assert_partition_stops(pair: &Pair) {
+    pair.mirror.wait_for("a stopped partition", |status| status.partitions.stopped == 1);
+}
+
 /// Returns the high watermark, and the offset and the record count of each batch, of a Fetch without a session.
 fn fetch(side: &Side, version: i16, fetch_offset: i64) -> (i64, Vec<(i64, i32)>) {
     let partition = FetchPartition { fetch_offset, partition_max_bytes: 1, ..Default::default() };
@@ -156,8 +161,8 @@ fn a_missing_authorizer_stops_the_promotion_but_not_the_offsets() {
     }
 }
 
-#[test]
-fn a_withheld_permission_does_not_leave_its_topic_open() {
+/// Returns two clusters in which every user may access a resource without ACLs.
+fn pair_that_is_open_by_default() -> Pair {
     let pair = Pair::stopped(1, 1, 1);
     for side in [&pair.source, &pair.mirror] {
         side.enable_authorizer();
@@ -165,6 +170,26 @@ fn a_withheld_permission_does_not_leave_its_topic_open() {
         side.start();
     }
     pair.source.create_topic(TOPIC, &[1], &[]);
+    pair
+}
+
+#[test]
+fn a_replaced_permission_does_not_open_its_topic_in_between() {
+    let pair = pair_that_is_open_by_default();
+    pair.source.add_acl(allow("User:former"));
+    pair.mirror.create_mirror(with_acls());
+    pair.mirror.sync();
+    pair.source.add_acl(allow("User:reader"));
+    pair.source.delete_acl(allow("User:former"));
+    assert!(pair.world.run_until(ms(15_000), || {
+        assert!(!pair.mirror.acls().is_empty(), "the topic is open to every user");
+        pair.mirror.acls() == [allow("User:reader")].into()
+    }));
+}
+
+#[test]
+fn a_withheld_permission_does_not_leave_its_topic_open() {
+    let pair = pair_that_is_open_by_default();
     [deny("Role:guest", "*"), allow("User:reader")].into_iter().for_each(|acl| pair.source.add_acl(acl));
     pair.mirror.create_mirror(with_acls());
     pair.mirror.wait_for_problem("no new Allow ACL is copied");
@@ -299,6 +324,7 @@ fn a_source_that_has_lost_a_partition_is_damaged() {
     mirror_a_denial(&pair);
     pair.source.lose_history(true);
     assert_denial_stays(&pair);
+    assert_partition_stops(&pair);
 }
 
 #[test]
@@ -327,6 +353,7 @@ fn a_source_with_an_older_leader_epoch_is_damaged() {
     // The length of the log no longer shows the loss.
     pair.source.produce(20);
     assert_denial_stays(&pair);
+    assert_partition_stops(&pair);
 }
 
 #[test]

@@ -135,6 +135,7 @@ fn planted_bugs_are_found() {
         ]
         .concat(),
     };
+    assert!(!bugs.is_empty(), "BUG names no bug of these workloads");
     for bug in bugs {
         let every = INJECTION_BUGS.iter().find(|(of_injection, _)| *of_injection == bug).map(|(_, every)| *every);
         if every.is_some()

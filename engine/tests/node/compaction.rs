@@ -349,6 +349,52 @@ fn run_seed(seed: u64) -> (usize, usize) {
     (workload.logs.values().map(Log::len).sum(), missing)
 }
 
+/// Runs one seed in which keys are rarely overwritten. Each round has a burst, a trickle and a pause, so that segments
+/// have different delete horizons, and most passes skip some. The log is read between those passes.
+fn run_quiet_seed(seed: u64) {
+    let world = Rc::new(World::new(seed, Faults::none()));
+    // With this number, a segment has 3,000 bytes.
+    let mut workload = Workload { rng: Rng::new(seed), ..Workload::new(&world, world.add_node(), 2) };
+    let broker = workload.start(0);
+    broker.set_topic_config("delete.retention.ms", "8000");
+    let mut epoch = 0;
+    let mut transact = |workload: &mut Workload, record: Option<Appended>| {
+        let commits = record.as_ref().is_some_and(|record| !record.is_aborted);
+        record.into_iter().for_each(|record| workload.append_one(&broker, (10, epoch, 0), record));
+        epoch += 1;
+        assert_eq!(broker.write_marker(0, (10, epoch), commits), ErrorCode::None);
+    };
+    for _ in 0..4 {
+        // The cleaner begins only when the trickle has rolled the last segment of the burst.
+        for (min_dirty_ratio, value_bytes, steps) in [("1", 1_600, 3), ("1", 1, 1), ("0", 1, 3)] {
+            broker.set_topic_config("min.cleanable.dirty.ratio", min_dirty_ratio);
+            for _ in 0..steps + workload.rng.below(2) {
+                let key = workload.rng.below(256) as u8;
+                let record = Appended::new(key, Some(value_bytes));
+                // In a trickle, most steps add nothing that gets a delete horizon.
+                match workload.rng.below(if value_bytes > 1 { 4 } else { 12 }) {
+                    0 => transact(&mut workload, Some(record.clone().aborted())),
+                    1..3 => workload.append_one(&broker, (-1, -1, -1), Appended::new(!key, None)),
+                    3..6 => transact(&mut workload, None),
+                    _ => {}
+                }
+                transact(&mut workload, Some(record));
+                world.run_for(Duration::from_millis(1_000 + workload.rng.below(500)));
+            }
+        }
+        for _ in 0..20 {
+            world.run_for(Duration::from_millis(500));
+            workload.check(&broker, 0);
+        }
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn quiet_logs_hide_no_record_between_passes() {
+    (0..30).for_each(run_quiet_seed);
+}
+
 /// A producer deletes a key in a transaction after compaction has processed its earlier aborted transaction.
 #[test]
 fn commit_after_compacted_abort_takes_effect() {
@@ -380,7 +426,9 @@ fn an_abort_without_records_takes_no_entry_of_a_skipped_segment() {
     // With this seed, a segment has 3,000 bytes.
     let mut workload = Workload::new(&world, world.add_node(), 2);
     let broker = workload.start(0);
-    let pause = || world.run_for(Duration::from_millis(200));
+    broker.set_topic_config("delete.retention.ms", "8000");
+    // A small log is drained about once per second, and each of the two markers needs a pass of its own.
+    let pause = || world.run_for(Duration::from_millis(1_200));
     let append = |workload: &mut Workload, record| workload.append_one(&broker, (-1, -1, -1), record);
     broker.set_topic_config("min.cleanable.dirty.ratio", "1");
     append(&mut workload, Appended::new(1, Some(2_000)));
@@ -593,9 +641,16 @@ fn planted_bugs_are_found() {
         println!("{bug:?}: {found} of 20");
         assert!(found > 0, "{bug:?} goes unnoticed");
     }
+}
+
+#[cfg(feature = "planted")]
+#[test]
+fn planted_misplaced_abort_entry_is_found() {
+    use engine_runtime::planted::{Bug, plant};
     plant(Some(Bug::AbortEntryMisplaced));
-    assert!(std::panic::catch_unwind(an_abort_without_records_takes_no_entry_of_a_skipped_segment).is_err());
-    let seed = (0..500).find(|seed| std::panic::catch_unwind(|| run_seed(*seed)).is_err());
+    let scenario = std::panic::catch_unwind(an_abort_without_records_takes_no_entry_of_a_skipped_segment);
+    let seed = (0..500).find(|seed| std::panic::catch_unwind(|| run_quiet_seed(*seed)).is_err());
     plant(None);
     println!("AbortEntryMisplaced: seed {}", seed.expect("the random workload finds a misplaced entry"));
+    assert!(scenario.is_err(), "the scenario passes with the bug");
 }

@@ -324,7 +324,7 @@ mod tests {
         assert!(disk.run(50, 1 << 20, (50, 10.0), (70, 1.0)) >= 49.0);
         assert!(disk.run(20, 1 << 20, (50, 10.0), (70, 1.0)) < 19.5, "the journal is tried again");
         assert!(disk.run(200, 1 << 20, (50, 10.0), (100, 5.0)) >= 200.0);
-        assert!(disk.run(20, 1 << 20, (30, 1.0), (30, 1.0)) <= 5.0);
+        assert!(disk.run(20, 1 << 20, (30, 1.0), (30, 1.0)) <= (CONFIRMED_TIME + RENEWAL_TIME).as_secs_f64());
     }
 
     #[test]

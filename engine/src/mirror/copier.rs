@@ -282,8 +282,8 @@ impl Copier {
         self.take_back(partition, None);
     }
 
-    /// Returns true if the partition keeps failing, and the source lacks it or the leader epoch of its last batch. No
-    /// leader can then answer the check of M10.
+    /// Returns true if the partition keeps failing, and the source has lost it or the leader epoch of its last batch.
+    /// No leader can then answer the check of M10.
     fn is_older_than_copy(&self, source: &TopicMetadata, partition: &CopiedPartition) -> bool {
         if partition.failures < FAILURES_BEFORE_REPORT {
             return false;

@@ -7,6 +7,7 @@
 mod disk_work;
 pub mod events;
 pub mod groups;
+pub mod health;
 pub mod limits;
 
 use std::collections::BTreeMap;
@@ -326,6 +327,15 @@ pub struct ReplicationStats {
     /// The number of followers added to the ISR of partitions that this broker leads; the counterpart of
     /// [`ReplicationStats::isr_shrinks`].
     pub isr_expands: Counter,
+    /// The time in which a commit had waited longer than [`health::NEGLIGIBLE_DELAY`] for this core or its disk, in
+    /// nanoseconds.
+    pub own_wait_ns: Counter,
+    /// The number of checks in which a leader could not commit, because it could not reach its followers.
+    pub isolated_checks: Counter,
+    /// On the metadata core, the time in which the process was paused, in nanoseconds.
+    pub paused_ns: Counter,
+    /// The controller's verdict.
+    pub slow_brokers: health::SlowBrokers,
     /// Per-peer metrics, by broker id.
     peers: Mutex<BTreeMap<i32, Arc<PeerStats>>>,
     /// The number of corrupt ranges in segment files that were repaired with data from another replica. A range is a
@@ -491,6 +501,9 @@ pub struct PeerStats {
     /// The peer broker's replication lag: the number of records that are not yet durable on it, over the partitions
     /// that this core leads.
     pub lag: Gauge,
+    /// The time in which a commit had waited longer than [`health::NEGLIGIBLE_DELAY`] for the peer broker, and not for
+    /// this core's disk, in nanoseconds.
+    pub wait_ns: Counter,
 }
 
 /// Metrics of a core's client connections.
@@ -529,6 +542,11 @@ pub struct DiskStats {
     pub durable_bytes: Counter,
     /// The sum of the durations of the durable writes, in nanoseconds.
     pub durable_ns: Counter,
+    /// The sum of the squares of those durations, in square microseconds. It wraps around.
+    pub durable_squares: Counter,
+    /// The time in which a durable write had been in flight for longer than [`health::NEGLIGIBLE_DELAY`], in
+    /// nanoseconds. A period counts on only one core.
+    pub overdue_ns: Counter,
     /// The time that the same writes would take on an idle device, judged by its fastest writes, in nanoseconds.
     pub unloaded_ns: Counter,
     /// The time in which at least one durable write was in flight, in nanoseconds.

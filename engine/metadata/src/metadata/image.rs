@@ -19,6 +19,7 @@ use super::brokers::{Broker, NodeInfo, Voter};
 use super::configs::broker_configs::{self, BrokerValues, Settings};
 use super::configs::resource_configs::{self, ResourceKind};
 use super::configs::{dynamic_configs, topic_configs};
+use super::degraded::BrokerCondition;
 use super::delta::MetadataDelta;
 use super::mirrors::Mirrors;
 use super::operations::{NodeMode, Operations};
@@ -106,6 +107,8 @@ pub struct MetadataImage {
     pub remote: RemoteMetadata,
     /// Drains, decommissions and rebalances, and their marks on nodes and partitions.
     pub operations: Operations,
+    /// The brokers that are degraded or about to stop, by id.
+    pub conditions: BTreeMap<i32, BrokerCondition>,
     /// The mirrors, and the topics that they copy or have copied.
     pub mirrors: Mirrors,
     /// The feature levels set by UpdateFeatures. [`super::features::level`] supplies defaults for the others.
@@ -144,6 +147,7 @@ impl Default for MetadataImage {
             tokens: Tokens::default(),
             remote: RemoteMetadata::default(),
             operations: Operations::default(),
+            conditions: BTreeMap::new(),
             mirrors: Mirrors::default(),
             features: BTreeMap::new(),
             resource_configs: Map::default(),
@@ -368,6 +372,7 @@ impl MetadataImage {
             | MetadataRecord::OperationProgress { .. }
             | MetadataRecord::Move { .. }
             | MetadataRecord::NodeMode { .. }
+            | MetadataRecord::BrokerCondition { .. }
             | MetadataRecord::PinPartitions { .. }
             | MetadataRecord::RegisterBroker(_) => 0,
         }
@@ -422,6 +427,7 @@ impl MetadataImage {
             MetadataRecord::RegisterBroker(broker) => {
                 self.shard_counts.register(broker, self.topics.values().flat_map(|topic| &topic.partitions));
                 self.brokers.insert(broker.id, Arc::new(broker.clone()));
+                self.conditions.retain(|id, condition| *id != broker.id || *condition == BrokerCondition::LeavesIsr);
             }
             MetadataRecord::BrokerStatus { id, status } => {
                 Arc::make_mut(self.brokers.get_mut(id).ok_or(ApplyError::NoBroker(*id))?).status = *status;
@@ -429,10 +435,16 @@ impl MetadataImage {
             MetadataRecord::UnregisterBroker { id } => {
                 self.brokers.remove(id).ok_or(ApplyError::NoBroker(*id))?;
                 self.shard_counts.unregister(*id);
+                self.conditions.remove(id);
                 self.prune_node_info(*id);
                 if self.operations.modes.get(id) == Some(&NodeMode::Drained) {
                     self.operations.set_mode(*id, None);
                 }
+            }
+            MetadataRecord::BrokerCondition { id, condition } => {
+                self.brokers.get(id).ok_or(ApplyError::NoBroker(*id))?;
+                self.conditions.remove(id);
+                self.conditions.extend(condition.map(|condition| (*id, condition)));
             }
             MetadataRecord::Operation { id, definition } => self.operations.add(*id, definition),
             MetadataRecord::OperationProgress { id, progress } => {
@@ -562,6 +574,7 @@ impl MetadataImage {
             tokens,
             remote: RemoteMetadata { pointers, owner, purges },
             operations,
+            conditions,
             mirrors,
             features,
             resource_configs,
@@ -599,6 +612,7 @@ impl MetadataImage {
         records.extend(owner.clone().map(|marker| MetadataRecord::RemoteOwner { marker }));
         records.extend(purges.keys().map(|&topic_id| MetadataRecord::RemotePurge { topic_id, is_done: false }));
         records.extend(operation_records(operations));
+        records.extend(conditions.iter().map(|(&id, &it)| MetadataRecord::BrokerCondition { id, condition: Some(it) }));
         records.extend(mirrors.to_records());
         records.push(MetadataRecord::ProducerIds { next: *next_producer_id });
         records.extend(acls.iter().map(|binding| MetadataRecord::Acl { binding, removed: false }));
@@ -778,6 +792,7 @@ impl MetadataDelta {
             | MetadataRecord::BrokerStatus { .. }
             | MetadataRecord::UnregisterBroker { .. }
             | MetadataRecord::Operation { .. }
+            | MetadataRecord::BrokerCondition { .. }
             | MetadataRecord::NodeMode { .. } => self.has_brokers = true,
             MetadataRecord::OperationProgress { progress, .. } => self.has_brokers |= progress.state.is_finished(),
             MetadataRecord::ResourceConfig { kind: ResourceKind::Group, resource, .. } => {

@@ -9,6 +9,7 @@ pub mod brokers;
 pub mod configs;
 pub mod cordon;
 pub mod dead_letters;
+pub mod degraded;
 mod delta;
 pub mod features;
 pub mod image;

@@ -16,6 +16,7 @@ use super::acls::AclBinding;
 use super::brokers::{Broker, BrokerStatus, NodeInfo, Voter};
 use super::configs::broker_configs::is_safe_to_display;
 use super::configs::resource_configs::ResourceKind;
+use super::degraded::BrokerCondition;
 use super::mirrors::{Mirror, MirroredTopic, Position, Seal};
 use super::operations::{ActiveMove, Definition, NodeMode, Progress};
 use super::partitions::PartitionState;
@@ -279,6 +280,13 @@ pub enum MetadataRecord {
         /// The regular expression. An empty one removes the setting.
         pattern: String,
     },
+    /// Sets the condition of a registered broker.
+    BrokerCondition {
+        /// The broker id.
+        id: i32,
+        /// The new condition, or `None` for an ordinary broker.
+        condition: Option<BrokerCondition>,
+    },
 }
 // Never reuse the number of a kind.
 variants!(MetadataRecord {
@@ -319,6 +327,8 @@ variants!(MetadataRecord {
     35 => MirrorExclusion { topic, mirror },
     #[since(V2)]
     36 => MirrorExcludePattern { name, pattern },
+    #[since(V2)]
+    37 => BrokerCondition { id, condition },
 });
 
 /// An error decoding a metadata record.

@@ -25,6 +25,7 @@ use wire::record::crc::concatenated;
 use super::samples::combine;
 use crate::io::Instant;
 use crate::limits::COPIED_SLICE_BYTES;
+use crate::stats::health::{SlowBroker, SlowCause};
 use crate::version::Version;
 
 /// A value that can be encoded in an inter-node message or a metadata record.
@@ -342,6 +343,9 @@ fields!(ApiError { error, message });
 fields!(WrittenBatch { first_offset, last_offset, delivery_state, delivery_count });
 fields!(ReadBatch { first_offset, last_offset, delivery_state, delivery_count });
 fields!(EndTransactionMarker { committed, producer_id, producer_epoch, coordinator_epoch });
+
+variants!(SlowCause { 1 => Pauses, 2 => Disk, 3 => Network });
+fields!(SlowBroker { id, cause, delay_percent, peers, fencings, recovers_in });
 
 impl Field for () {
     fn put(&self, _: &mut Encoder) {}

@@ -25,6 +25,7 @@ pub(crate) use background::BackgroundWrite;
 use bypass::{BypassControl, CONGESTED_SLOWDOWN, Totals};
 use engine_runtime::io::Instant;
 use engine_runtime::io::local::{Sender, oneshot};
+use engine_runtime::stats::health::NEGLIGIBLE_DELAY;
 use engine_runtime::stats::DiskStats;
 use scheduler::Scheduler;
 use window::Samples;
@@ -80,6 +81,8 @@ struct SharedDevice {
     state: Mutex<SharedState>,
     /// [`Scheduler::idle_since`], which every durable write reads.
     idle_since: AtomicU64,
+    /// The time up to which overdue writes have been counted.
+    overdue_until: AtomicU64,
 }
 
 /// The devices of a node, by filesystem id.
@@ -235,6 +238,11 @@ impl Device {
         stats.durable_writes.add(1);
         stats.durable_bytes.add(bytes as u64);
         stats.durable_ns.add(duration.as_nanos() as u64);
+        stats.durable_squares.add(duration.as_micros().pow(2) as u64);
+        if duration > NEGLIGIBLE_DELAY {
+            let counted_until = Instant(self.0.shared.overdue_until.fetch_max(ended.0, Ordering::Relaxed));
+            stats.overdue_ns.add(ended.since(counted_until.max(began + NEGLIGIBLE_DELAY)).as_nanos() as u64);
+        }
         // Until the device has had a large write, the upper limit is twice the true time of a small one.
         let reported_seconds = if bytes < MIN_LONG_TRANSFER_BYTES { min_unloaded_seconds } else { unloaded_seconds };
         stats.unloaded_ns.add((reported_seconds * 1e9) as u64);

@@ -562,6 +562,10 @@ pub const INTERNAL_CONFIGS: &[BrokerConfigDef] = configs! {
     /// node is down or another reassignment runs, and never moves a partition that was assigned explicitly. Set it for
     /// the whole cluster.
     supported("auto.balancer.enable", T::Boolean, Some("false"), V::Any, Dynamic),
+    /// Whether the controller degrades a broker whose disk, network or pauses delay commits. That broker hands over its
+    /// leaderships, and leaves every ISR that keeps its minimum size and two members. With `false`, the controller only
+    /// names the broker. Set it for the whole cluster.
+    supported("auto.broker.degrade.enable", T::Boolean, Some("true"), V::Any, Dynamic),
     /// The bytes per second that each broker sends, and receives, for a decommission, a rebalance or a change of the
     /// replica count that was started without a throttle of its own. 0 means no limit. Set it for the whole cluster.
     supported("balancer.throttled.rate", T::Long, Some("104857600"), V::AtLeast(0), Dynamic),

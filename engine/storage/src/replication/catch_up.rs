@@ -34,6 +34,11 @@ impl CatchUp {
         });
     }
 
+    /// Returns true if the follower gains, or has yet to acknowledge anything.
+    pub(super) fn may_finish(&self, now: Instant) -> bool {
+        self.0.is_none() || self.end_if_gaining(now).is_some()
+    }
+
     /// Returns the follower's end offset if it gains.
     pub(super) fn end_if_gaining(&self, now: Instant) -> Option<i64> {
         self.0.filter(|it| now.since(it.gained_at) < GAIN_TIMEOUT).map(|it| it.end)

@@ -271,6 +271,7 @@ mod tests {
         let append = Append {
             age_ms: 0,
             append_ages: Vec::new(),
+            is_backlog: false,
             leader_epoch: 0,
             unclean_epoch: -1,
             round: 0,

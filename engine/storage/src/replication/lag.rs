@@ -28,6 +28,8 @@ pub(super) struct LagTracker {
     outstanding: Option<(i64, Instant)>,
     /// How long the replica took to store the most recently timed append.
     latency: Duration,
+    /// The replica has all records that the leader had at this time. `None` until it first reaches a timed offset.
+    complete_at: Option<Instant>,
     is_compared: bool,
     /// The replica's current streak of slow appends, as `(time of the first, time of the latest, count)`. `None` if
     /// there is no streak.
@@ -44,14 +46,34 @@ impl LagTracker {
     /// One measurement runs at a time. It starts when the replica is behind, and ends when the replica reaches the
     /// `log_end` noted at the start.
     pub(super) fn update(&mut self, now: Instant, durable_end: i64, log_end: i64) {
+        let was_complete = self.outstanding.is_none() && self.complete_at.is_some();
         if let Some((_, since)) = self.outstanding.take_if(|(end, _)| *end <= durable_end) {
             (self.latency, self.is_compared) = (now.since(since), false);
+            self.complete_at = Some(since);
+        }
+        if was_complete || durable_end >= log_end {
+            self.complete_at = Some(now);
         }
         self.outstanding = self.outstanding.or((durable_end < log_end).then_some((log_end, now)));
     }
 
     pub(super) fn latency(&self) -> Duration {
         self.latency
+    }
+
+    /// Returns for how long the timed append has been waiting for the replica.
+    pub(super) fn wait(&self, now: Instant) -> Duration {
+        self.outstanding.map_or(Duration::ZERO, |(_, since)| now.since(since))
+    }
+
+    /// Returns true if the replica has all records that are older than `age`.
+    pub(super) fn is_within(&self, now: Instant, age: Duration) -> bool {
+        self.complete_at.is_some_and(|at| self.outstanding.is_none() || now.since(at) <= age)
+    }
+
+    /// Returns true if the replica has left an append unfinished for longer than `timeouts.lag`.
+    pub(super) fn is_overdue(&self, now: Instant, timeouts: ReplicationTimeouts) -> bool {
+        self.wait(now) > timeouts.lag
     }
 
     /// Compares this replica's latest append latency with `slowest_other`, the highest latency among the other
@@ -70,7 +92,7 @@ impl LagTracker {
 
     /// Returns true if the replica has stalled: an append has been waiting for it for more than twice `timeouts.lag`.
     pub(super) fn is_stuck(&self, now: Instant, timeouts: ReplicationTimeouts) -> bool {
-        self.outstanding.is_some_and(|(_, since)| now.since(since) > 2 * timeouts.lag)
+        self.wait(now) > 2 * timeouts.lag
     }
 
     /// Returns true if the replica is lagging, which means either of these:
@@ -81,7 +103,7 @@ impl LagTracker {
         let is_slow = |(since, last, count): (Instant, Instant, u32)| {
             count >= SLOW_APPENDS && last.since(since) > timeouts.lag && now.since(last) <= timeouts.lag
         };
-        self.outstanding.is_some_and(|(_, since)| now.since(since) > timeouts.lag) || self.slow.is_some_and(is_slow)
+        self.is_overdue(now, timeouts) || self.slow.is_some_and(is_slow)
     }
 }
 

@@ -11,18 +11,25 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use engine_metadata::metadata::degraded::MIN_COPIES;
 use engine_metadata::metadata::partitions::{IsrChange, NO_EPOCH};
 use engine_runtime::io::Instant;
+use engine_runtime::stats::health::NEGLIGIBLE_DELAY;
 
 use super::catch_up::CatchUp;
+use super::joining::{JoinTrial, TRIAL_TIMEOUT};
 use super::lag::LagTracker;
 use super::lease::LeaderLease;
 use super::message::{Append, AppendError, AppendResponse};
-use super::{BrokerIncarnation, LogView, Metadata, ReplicationTimeouts, StoredWatermark};
+use super::{Backlog, BrokerIncarnation, LogView, Metadata, ReplicationTimeouts, StoredWatermark};
 
 /// Shortens the leader's retry delay when a follower replies that it is not ready for an append. The delay is then
 /// [`ReplicationTimeouts::retry`] divided by this value. Such a follower is usually just waiting for newer metadata.
 const NOT_READY_RETRY_DIVISOR: u32 = 20;
+/// A follower that the ISR can spare gets a trial only if it has all records that are older than this.
+const MAX_TRIAL_LAG: Duration = Duration::from_millis(250);
+/// A follower outside the ISR has a backlog if it misses records that are older than this.
+const MIN_BACKLOG_AGE: Duration = Duration::from_millis(500);
 
 /// A leader's state within one epoch: follower progress, the pending ISR change and the health of its own disk.
 #[derive(Debug)]
@@ -37,6 +44,8 @@ pub(super) struct Leader {
     /// True if the partition allows unclean leader elections. A replica outside the ISR could then become leader
     /// without this leader being told.
     allows_unclean: bool,
+    /// False if this broker is fenced, drained or about to stop.
+    is_staying: bool,
     followers: Vec<Progress>,
     request: Option<PendingIsrChange>,
     /// Measures how long the leader's own disk takes to flush appends, to detect when it lags behind the followers.
@@ -71,6 +80,23 @@ struct Progress {
     is_fenced: bool,
     is_in_isr: bool,
     is_in_elr: bool,
+    /// False if the follower's broker is fenced, drained or about to stop.
+    is_staying: bool,
+    /// True if a reassignment is adding the follower.
+    is_adding: bool,
+    /// True if the follower's broker is degraded, so that it belongs only to an ISR that needs it (R27).
+    is_unwanted: bool,
+    /// True if the follower is unwanted, and the ISR in the metadata can spare it.
+    is_excluded: bool,
+    /// True while the follower's broker receives a backlog, of any partition.
+    is_copying_backlog: bool,
+    trial: JoinTrial,
+    /// When the follower last acknowledged further records, or all of them.
+    progressed_at: Instant,
+    /// True if the link has connected again since then.
+    has_reconnected: bool,
+    /// True if the follower is overdue, and no bytes have reached it even on a new connection.
+    is_cut_off: bool,
     /// True if the leader has asked the controller to add this follower to the ISR during the current partition epoch.
     is_proposed: bool,
     /// The end offset that the follower has acknowledged as durable. `None` before its first acknowledgement.
@@ -108,6 +134,15 @@ impl Progress {
             is_fenced: true,
             is_in_isr: false,
             is_in_elr: false,
+            is_staying: false,
+            is_adding: false,
+            is_unwanted: false,
+            is_excluded: false,
+            is_copying_backlog: false,
+            trial: JoinTrial::default(),
+            progressed_at: Instant::default(),
+            has_reconnected: false,
+            is_cut_off: false,
             is_proposed: false,
             durable_end: None,
             durable_start: 0,
@@ -138,6 +173,11 @@ impl Progress {
     fn is_lagging(&self, now: Instant, timeouts: ReplicationTimeouts) -> bool {
         self.lag.is_lagging(now, timeouts)
     }
+
+    /// Returns true if the follower stores appends, however slowly.
+    fn is_working(&self, now: Instant, timeouts: ReplicationTimeouts) -> bool {
+        !self.has_storage_error && !self.lag.is_overdue(now, timeouts)
+    }
 }
 
 impl Leader {
@@ -151,6 +191,7 @@ impl Leader {
             partition_epoch,
             min_isr,
             allows_unclean,
+            is_staying: false,
             followers: Vec::new(),
             request: None,
             lag: LagTracker::default(),
@@ -195,12 +236,18 @@ impl Leader {
                 is_fenced: image.is_fenced(broker),
                 is_in_isr: state.isr.contains(&broker),
                 is_in_elr: state.elr.contains(&broker),
+                is_staying: image.is_staying(broker),
+                is_adding: state.adding.contains(&broker),
+                is_unwanted: image.is_unwanted_in_isr(state, broker),
+                is_excluded: image.is_excluded_from_isr(state, min_insync_replicas, broker),
                 is_proposed,
                 ..known.unwrap_or_else(|| Progress { round, ..Progress::new(peer, log.end) })
             };
             follower.update_lag(now, log.end);
+            follower.trial.check(now, !follower.is_fenced && !follower.is_excluded);
             self.followers.push(follower);
         }
+        self.is_staying = image.is_staying(self.own.broker);
         self.partition_epoch = state.partition_epoch;
         self.min_isr = state.effective_min_isr(min_insync_replicas);
         self.allows_unclean = allows_unclean_election && state.replicas.len() > 1;
@@ -213,7 +260,7 @@ impl Leader {
     }
 
     /// Returns the followers in the maximal ISR: those in the ISR, plus those that the leader has asked the controller
-    /// to add.
+    /// to add, and those in a trial (R28).
     fn in_maximal_isr(&self) -> impl Iterator<Item = &Progress> {
         let is_proposed_out = |it: &Progress| {
             self.request.as_ref().is_some_and(|pending| pending.change.isr.iter().all(|(id, _)| *id != it.peer.broker))
@@ -228,7 +275,7 @@ impl Leader {
             if planted!(HwOverCommittedIsr) {
                 return follower.is_in_isr;
             }
-            follower.is_in_isr || follower.is_proposed
+            follower.is_in_isr || follower.is_proposed || follower.trial.is_running()
         })
     }
 
@@ -276,12 +323,15 @@ impl Leader {
     ///
     /// - An ISR change is pending, or the leader was isolated at the last check.
     /// - The leader's log has unflushed records.
-    /// - A follower in the ISR is not up to date, or has reported a storage error.
-    /// - A follower outside the ISR is not fenced, so it could rejoin.
+    /// - A follower in the ISR is not up to date, has reported a storage error, or should leave.
+    /// - A follower outside the ISR is not fenced, and could rejoin or is not up to date.
     pub(super) fn needs_tick(&self, high_watermark: i64, log: LogView<'_>) -> bool {
+        let is_up_to_date = |it: &Progress| {
+            it.durable_end == Some(log.end) && !it.has_storage_error && !it.needs_append(high_watermark, log)
+        };
         let is_idle = |it: &Progress| match it.is_in_isr {
-            true => it.durable_end == Some(log.end) && !it.has_storage_error && !it.needs_append(high_watermark, log),
-            false => it.is_fenced,
+            true => is_up_to_date(it) && !it.is_excluded,
+            false => it.is_fenced || it.is_excluded && is_up_to_date(it),
         };
         self.request.is_some() || self.is_isolated() || log.durable_end < log.end || !self.followers.iter().all(is_idle)
     }
@@ -291,19 +341,39 @@ impl Leader {
     ///
     /// - The controller accepted this broker's heartbeat so recently that it cannot have fenced the broker yet.
     /// - The leader is in contact with every follower that could be elected. If one of them had become leader, it would
-    ///   have reported that.
+    ///   have reported that. Keep-alives prove nothing on a path that drops larger messages.
     pub(super) fn may_serve(&self, now: Instant, lease: &LeaderLease) -> bool {
         let mut electable =
             self.followers.iter().filter(|it| it.is_in_isr || it.is_in_elr || it.is_proposed).peekable();
         let is_only_electable = electable.peek().is_none();
         lease.has_controller(now)
-            || (electable.all(|follower| lease.is_in_contact(now, follower.peer))
+            || (electable.all(|follower| lease.is_in_contact(now, follower.peer) && !follower.is_cut_off)
                 && !(is_only_electable && self.allows_unclean))
     }
 
     pub(super) fn lowest_gaining_end(&self, now: Instant) -> Option<i64> {
         let copying = self.followers.iter().filter(|it| !it.is_in_isr && !it.is_fenced);
         copying.filter_map(|it| it.catch_up.end_if_gaining(now)).min()
+    }
+
+    /// Returns the brokers for which a commit has waited longer than [`NEGLIGIBLE_DELAY`]. If this broker is one of
+    /// them, the result has no other.
+    pub(super) fn delaying_brokers(&self, now: Instant) -> impl Iterator<Item = i32> {
+        let is_late = self.lag.wait(now) >= NEGLIGIBLE_DELAY;
+        let followers = self.in_isr().filter(move |it| !is_late && it.lag.wait(now) >= NEGLIGIBLE_DELAY);
+        followers.map(|it| it.peer.broker).chain(is_late.then_some(self.own.broker))
+    }
+
+    /// Returns the kind of backlog that the follower on `broker` has, if any.
+    pub(super) fn backlog_of(&self, now: Instant, broker: i32) -> Option<Backlog> {
+        let follower = self.followers.iter().find(|it| it.peer.broker == broker)?;
+        let is_returning = !follower.is_adding && follower.catch_up.may_finish(now);
+        let kind = if is_returning { Backlog::Returning } else { Backlog::Other };
+        (!follower.is_in_isr && !follower.lag.is_within(now, MIN_BACKLOG_AGE)).then_some(kind)
+    }
+
+    pub(super) fn set_copying_backlogs(&mut self, is_copying: impl Fn(i32) -> bool) {
+        self.followers.iter_mut().for_each(|it| it.is_copying_backlog = is_copying(it.peer.broker));
     }
 
     /// Sends every follower a message, even if its log is complete.
@@ -370,13 +440,17 @@ impl Leader {
             bounds: log.bounds,
             age_ms: 0,
             append_ages: Vec::new(),
+            is_backlog: false,
         }
     }
 
     /// Restarts replication to the follower on `broker` with a probe: a message with the leader's log end offset but no
     /// batches. The follower's response tells the leader where to resume.
     pub(super) fn probe_again(&mut self, broker: i32, log: LogView<'_>) {
-        self.follower(broker).into_iter().for_each(|follower| follower.restart_from(log.end));
+        if let Some(follower) = self.follower(broker) {
+            follower.has_reconnected = true;
+            follower.restart_from(log.end);
+        }
     }
 
     pub(super) fn pause_follower(&mut self, broker: i32, until: Instant) {
@@ -422,6 +496,11 @@ impl Leader {
                 if follower.durable_end < Some(*end) && std::mem::take(&mut follower.resumes_on_progress) {
                     follower.paused_until = Instant::default();
                 }
+                if follower.durable_end < Some(*end) || *end == log.end {
+                    follower.progressed_at = now;
+                    follower.has_reconnected = false;
+                    follower.is_cut_off = false;
+                }
                 follower.durable_end = follower.durable_end.max(Some(*end));
                 follower.update_lag(now, log.end);
                 match follower.is_in_isr {
@@ -435,6 +514,7 @@ impl Leader {
             AppendResponse::Rejected(round, append_error) if *round == this_round => {
                 follower.has_storage_error = *append_error == AppendError::Storage;
                 follower.resumes_on_progress = !follower.has_storage_error;
+                follower.has_reconnected = false;
                 follower.paused_until = now
                     + if follower.has_storage_error {
                         timeouts.retry
@@ -504,16 +584,35 @@ impl Leader {
     /// Returns true if a request was queued.
     ///
     /// A leader is isolated if its ISR is too small to commit, while the unfenced followers that it cannot reach would
-    /// be enough by themselves. Those followers may still reach each other.
-    pub(super) fn request_handover_if_isolated(&mut self, now: Instant, lease: &LeaderLease, delay: Duration) -> bool {
-        let unreachable = || self.followers.iter().filter(|it| !it.is_fenced && !lease.is_in_contact(now, it.peer));
-        let is_isolated =
-            !self.has_enough_replicas() && lease.has_controller(now) && unreachable().count() >= self.min_isr;
-        if !is_isolated {
+    /// be enough by themselves. Those followers may still reach each other. If the whole ISR is cut off, the leader is
+    /// isolated before it shrinks, because a minimum of 1 leaves no successor afterwards.
+    pub(super) fn request_handover_if_isolated(
+        &mut self,
+        now: Instant,
+        lease: &LeaderLease,
+        mut delay: Duration,
+        timeouts: ReplicationTimeouts,
+    ) -> bool {
+        for it in &mut self.followers {
+            let is_silent = it.has_reconnected && now.since(it.progressed_at) > timeouts.lag;
+            it.is_cut_off = is_silent && !it.has_storage_error && it.lag.is_overdue(now, timeouts);
+        }
+        let is_unreachable = |it: &&Progress| !it.is_fenced && (it.is_cut_off || !lease.is_in_contact(now, it.peer));
+        let unreachable = || self.followers.iter().filter(is_unreachable);
+        let is_cut_off = self.has_follower_in_isr()
+            && self.in_isr().all(|it| it.is_cut_off)
+            && unreachable().count() >= self.min_isr.max(MIN_COPIES);
+        let has_controller = lease.has_controller(now);
+        let has_lost_followers = !self.has_enough_replicas() && has_controller && unreachable().count() >= self.min_isr;
+        if is_cut_off {
+            // The followers have been overdue for this long already.
+            delay = delay.saturating_sub(timeouts.lag);
+        } else if !has_lost_followers {
             self.isolated_since = None;
             return false;
         }
-        let is_due = now.since(*self.isolated_since.get_or_insert(now)) >= delay && self.request.is_none();
+        let has_waited = now.since(*self.isolated_since.get_or_insert(now)) >= delay;
+        let is_due = has_waited && has_controller && self.request.is_none();
         let Some(successor) = unreachable().find(|it| is_due && (it.is_in_isr || it.is_in_elr)) else { return false };
         self.propose_successor(now, successor.peer);
         true
@@ -539,12 +638,16 @@ impl Leader {
         log: LogView<'_>,
         timeouts: ReplicationTimeouts,
     ) -> Option<IsrChange> {
+        self.update_trials(now, log, timeouts);
         if self.request.is_none() {
             let isr = self.desired_isr(now, log.start..high_watermark, timeouts)?;
             for follower in &mut self.followers {
                 let is_desired = isr.contains(&follower.peer.broker);
                 follower.is_proposed |= is_desired && !follower.is_in_isr;
-                if follower.is_in_isr && !is_desired {
+                if follower.is_proposed {
+                    follower.trial = JoinTrial::default();
+                }
+                if follower.is_in_isr && !is_desired && !follower.is_unwanted {
                     follower.excluded_until = now + timeouts.retry;
                 }
                 if planted!(AlterBeforeCommit) {
@@ -556,6 +659,49 @@ impl Leader {
         let request = self.request.as_mut().filter(|request| now >= request.next_at)?;
         request.next_at = now + timeouts.retry;
         Some(request.change.clone())
+    }
+
+    /// Returns true if an ISR of this leader and `members` has enough copies without `follower`: its minimum size and
+    /// at least [`MIN_COPIES`], on brokers that are staying and working (R27).
+    fn can_spare<'a>(
+        &self,
+        follower: &Progress,
+        members: impl Iterator<Item = &'a Progress>,
+        now: Instant,
+        timeouts: ReplicationTimeouts,
+    ) -> bool {
+        let others = members.filter(|it| it.peer != follower.peer && it.is_staying && it.is_working(now, timeouts));
+        others.count() + usize::from(self.is_staying) >= self.min_isr.max(MIN_COPIES)
+    }
+
+    /// Returns true if `follower`, which is outside the ISR, should join as soon as it has the committed records.
+    fn may_join(&self, follower: &Progress, now: Instant, log_start: i64, timeouts: ReplicationTimeouts) -> bool {
+        // Replication R19: it must have adopted the log start offset, or deleted records would reappear if it were
+        // elected.
+        let is_ready = follower.durable_start >= log_start && !follower.is_fenced && now >= follower.excluded_until;
+        let delays_commits = follower.is_unwanted || follower.is_copying_backlog || follower.is_lagging(now, timeouts);
+        is_ready
+            && follower.is_working(now, timeouts)
+            && !(delays_commits && self.can_spare(follower, self.in_isr(), now, timeouts))
+    }
+
+    /// Makes commits wait for the followers that are about to join, and ends the trials that have failed (R28).
+    fn update_trials(&mut self, now: Instant, log: LogView<'_>, timeouts: ReplicationTimeouts) {
+        for at in 0..self.followers.len() {
+            let follower = &self.followers[at];
+            if follower.is_in_isr || follower.is_proposed {
+                continue;
+            }
+            let may_join = self.may_join(follower, now, log.start, timeouts);
+            let is_spare = self.can_spare(follower, self.in_isr(), now, timeouts);
+            let max_lag = if is_spare { MAX_TRIAL_LAG } else { TRIAL_TIMEOUT };
+            let is_close = follower.durable_end.is_some() && follower.lag.is_within(now, max_lag);
+            let trial = &mut self.followers[at].trial;
+            trial.check(now, may_join);
+            if may_join && is_close && self.request.is_none() {
+                trial.start(now);
+            }
+        }
     }
 
     /// Returns the followers that should be in the ISR, or `None` if that is the current set.
@@ -571,21 +717,27 @@ impl Leader {
             needed = 0;
         }
         let belongs = |it: &&Progress| {
-            // Replication R19: it must also have adopted the log start offset, or deleted records would reappear if it
-            // were elected.
             let has_all = it.durable_end >= Some(needed);
-            let has_caught_up = it.durable_start >= start && has_all && !it.is_lagging(now, timeouts);
             // Remove a stalled follower even below min ISR: produces waiting for it would tie up request memory that
             // other topics need.
             let is_stalled = it.has_storage_error || it.lag.is_stuck(now, timeouts);
-            !is_stalled && (it.is_in_isr || (has_caught_up && !it.is_fenced && now >= it.excluded_until))
+            !is_stalled && (it.is_in_isr || has_all && self.may_join(it, now, start, timeouts))
         };
         let mut desired: Vec<&Progress> = self.followers.iter().filter(belongs).collect();
-        // Slowness by itself never shrinks the ISR below its minimum, which would stop all commits.
+        // Slowness by itself never shrinks the ISR below its minimum, which would stop all commits. The last follower
+        // also stays while it is cut off, because the fault may be this leader's, and the follower its only successor.
         while desired.len() >= self.min_isr
-            && let Some(lagging) = desired.iter().position(|it| it.is_lagging(now, timeouts))
+            && let Some(overdue) = desired.iter().position(|it| it.lag.is_overdue(now, timeouts))
+            && !(desired.len() == 1 && desired[overdue].is_cut_off)
         {
-            desired.remove(lagging);
+            desired.remove(overdue);
+        }
+        let delays_commits = |it: &Progress| it.is_unwanted || it.is_lagging(now, timeouts);
+        while let Some(slow) = desired
+            .iter()
+            .position(|it| delays_commits(it) && self.can_spare(it, desired.iter().copied(), now, timeouts))
+        {
+            desired.remove(slow);
         }
         let broker = |it: &Progress| it.peer.broker;
         let desired: Vec<i32> = desired.into_iter().map(broker).collect();
@@ -624,80 +776,4 @@ impl Leader {
 }
 
 #[cfg(test)]
-mod tests {
-    use wire::protocol::Uuid;
-
-    use super::*;
-    use crate::log::LeaderEpochs;
-
-    const FOLLOWER: BrokerIncarnation = BrokerIncarnation { broker: 2, incarnation: Uuid::ZERO };
-
-    /// Runs `test` with a leader whose log spans offsets `5..10` and a follower whose log spans `start..10`.
-    fn with_follower_from(start: i64, test: impl FnOnce(&mut Leader, LogView<'_>)) {
-        let mut epochs = LeaderEpochs::default();
-        epochs.assign(0, 0);
-        let log = LogView { start: 5, end: 10, durable_end: 10, epochs: &epochs, bounds: Default::default() };
-        let mut leader = Leader::new(BrokerIncarnation { broker: 1, ..FOLLOWER }, 0, 10);
-        leader.followers.push(Progress { is_fenced: false, last_sent: Some((5, 10)), ..Progress::new(FOLLOWER, 10) });
-        leader.on_response(
-            Instant::default(),
-            FOLLOWER,
-            &AppendResponse::Durable(0, start, 10),
-            log,
-            ReplicationTimeouts::default(),
-        );
-        test(&mut leader, log);
-    }
-
-    #[test]
-    fn follower_with_old_log_start_is_not_added_to_isr() {
-        for (start, is_behind) in [(3, true), (5, false)] {
-            with_follower_from(start, |leader, log| {
-                assert_eq!(leader.to_send(Instant::default(), 2, 10, log).is_some(), is_behind);
-                assert_eq!(
-                    leader.isr_change(Instant::default(), 10, log, ReplicationTimeouts::default()).is_none(),
-                    is_behind
-                );
-            });
-        }
-    }
-
-    #[test]
-    fn leader_with_storage_errors_hands_over_to_healthy_follower() {
-        for (rejects_for, follower_is_full, hands_over) in [(2, false, true), (0, false, false), (2, true, false)] {
-            with_follower_from(5, |leader, log| {
-                (leader.followers[0].is_in_isr, leader.followers[0].has_storage_error) = (true, follower_is_full);
-                let (first, timeouts) = (Instant::default(), ReplicationTimeouts::default());
-                [first, first + Duration::from_secs(rejects_for)]
-                    .into_iter()
-                    .for_each(|at| leader.on_storage_error(at, log));
-                assert_eq!(leader.request_handover(first + Duration::from_secs(3), false, log, timeouts), hands_over);
-            });
-        }
-    }
-
-    #[test]
-    fn only_progress_ends_the_pause_of_a_follower_that_was_not_ready() {
-        for (error, acknowledged, resumes) in
-            [(AppendError::NotReady, 9, true), (AppendError::NotReady, 8, false), (AppendError::Storage, 9, false)]
-        {
-            with_follower_from(5, |leader, log| {
-                let now = Instant::default();
-                leader.followers[0].durable_end = Some(8);
-                for response in [AppendResponse::Rejected((0, 0), error), AppendResponse::Durable(0, 5, acknowledged)] {
-                    leader.on_response(now, FOLLOWER, &response, log, ReplicationTimeouts::default());
-                }
-                assert_eq!(leader.to_send(now, 2, 10, log).is_some(), resumes);
-            });
-        }
-    }
-
-    #[test]
-    fn low_watermark_includes_elr_members() {
-        with_follower_from(3, |leader, log| {
-            assert_eq!(leader.low_watermark(log), 5);
-            leader.followers[0].is_in_elr = true;
-            assert_eq!(leader.low_watermark(log), 3);
-        });
-    }
-}
+mod tests;

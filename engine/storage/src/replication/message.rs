@@ -97,6 +97,8 @@ pub struct Append {
     /// When the first leader appended the batches; empty if it did so in the current second. Each entry has the offset
     /// from which it applies, and the greatest and the least age of those records in milliseconds.
     pub append_ages: Vec<(i64, u64, u64)>,
+    /// True if the batches are part of a [`Backlog::Returning`](super::Backlog::Returning) without a throttle.
+    pub is_backlog: bool,
 }
 fields!(Append {
     leader_epoch,
@@ -111,7 +113,9 @@ fields!(Append {
     log_start,
     bounds,
     age_ms,
-    append_ages
+    append_ages,
+    #[since(V2)]
+    is_backlog
 });
 
 impl Append {

@@ -12,10 +12,12 @@
 
 mod catch_up;
 mod follower;
+mod joining;
 mod lag;
 mod leader;
 pub mod lease;
 pub mod message;
+pub(crate) mod window;
 
 use std::ops::Range;
 use std::time::Duration;
@@ -87,6 +89,15 @@ pub struct BrokerIncarnation {
     pub incarnation: Uuid,
 }
 
+/// The reason why a follower outside the ISR misses old records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Backlog {
+    /// The follower has been away, and gains on its leader.
+    Returning,
+    /// A reassignment is adding the follower, or it does not gain.
+    Other,
+}
+
 /// The timeouts that a partition leader applies to replication.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplicationTimeouts {
@@ -131,8 +142,8 @@ pub struct Replica {
     /// The number of times that this replica has asked to resign leadership because of a slow or failing disk. Used
     /// for backoff between such requests. Reset when it appends records as leader.
     handovers: u32,
-    /// The number of times that this replica has asked to resign as an isolated leader, since the ISR last had its
-    /// minimum size.
+    /// The number of times that this replica has asked to resign as an isolated leader, since it last saw the
+    /// partition commit.
     isolated_handovers: u8,
     /// True while the disk that this replica needs completes no writes.
     is_disk_hung: bool,
@@ -180,7 +191,8 @@ impl Replica {
             return;
         }
         self.observe_unclean_epoch(state.unclean_epoch, log);
-        if state.isr.len() >= state.effective_min_isr(metadata.min_insync_replicas) {
+        let has_min_isr = state.isr.len() >= state.effective_min_isr(metadata.min_insync_replicas);
+        if has_min_isr && self.committed.high_watermark == log.end {
             self.isolated_handovers = 0;
         }
         let is_first = matches!(self.role, Role::Unregistered);
@@ -329,6 +341,24 @@ impl Replica {
         self.as_leader()?.lowest_gaining_end(now)
     }
 
+    /// Returns the brokers, which may include this one, for which a commit has waited for more than a negligible time.
+    pub fn delaying_brokers(&self, now: Instant) -> impl Iterator<Item = i32> {
+        self.as_leader().into_iter().flat_map(move |leader| leader.delaying_brokers(now))
+    }
+
+    /// Returns the kind of backlog to which `offsets` belong, or `None` if they are recent for `follower`.
+    pub fn backlog_of(&self, now: Instant, follower: i32, offsets: &Range<i64>) -> Option<Backlog> {
+        let is_committed = !offsets.is_empty() && offsets.start < self.committed.high_watermark;
+        self.as_leader().filter(|_| is_committed)?.backlog_of(now, follower)
+    }
+
+    /// Notes which brokers are receiving a backlog. Their followers join only an ISR that needs them.
+    pub fn set_copying_backlogs(&mut self, is_copying: impl Fn(i32) -> bool) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.set_copying_backlogs(is_copying);
+        }
+    }
+
     /// Has the log's compaction bounds sent to every follower, even if it needs no records.
     pub fn announce_bounds(&mut self) {
         if let Role::Leader(leader) = &mut self.role {
@@ -424,7 +454,7 @@ impl Replica {
     pub fn check_isolation(&mut self, now: Instant, lease: &LeaderLease, timeouts: ReplicationTimeouts) -> bool {
         let Role::Leader(leader) = &mut self.role else { return false };
         let delay = timeouts.lag * (1 << u32::from(self.isolated_handovers).min(MAX_HANDOVER_BACKOFF_SHIFT));
-        if leader.request_handover_if_isolated(now, lease, delay) {
+        if leader.request_handover_if_isolated(now, lease, delay, timeouts) {
             self.isolated_handovers = self.isolated_handovers.saturating_add(1);
         }
         leader.is_isolated()
@@ -460,8 +490,11 @@ impl Replica {
     }
 
     fn advance_high_watermark(&mut self, log: LogView<'_>) {
-        if let Some(end) = self.as_leader().and_then(|leader| leader.committable_end(log)) {
-            self.committed.high_watermark = self.committed.high_watermark.max(end);
+        if let Some(end) = self.as_leader().and_then(|leader| leader.committable_end(log))
+            && end > self.committed.high_watermark
+        {
+            self.committed.high_watermark = end;
+            self.isolated_handovers = 0;
         }
     }
 }

@@ -19,6 +19,7 @@ use engine_runtime::link::frame::Sender;
 use engine_runtime::stats::PeerStats;
 use wire::protocol::Uuid;
 
+use super::catch_up::LinkCatchUp;
 use super::message::Reply;
 use crate::log::PartitionId;
 use crate::replication::BrokerIncarnation;
@@ -81,6 +82,9 @@ pub(super) struct Link {
     pub urgent: PartitionQueue,
     /// The partitions that a replication throttle applies to. They wait separately, so that they delay no others.
     pub throttled: PartitionQueue,
+    pub catch_up: RefCell<LinkCatchUp>,
+    /// Until when the remote broker counts as receiving a backlog, from any leader.
+    pub copies_backlog_until: Cell<Instant>,
     /// When a new high watermark last caused a send.
     announced_at: Cell<Instant>,
     /// The receivers of the replies to inter-broker requests, by correlation id.
@@ -123,6 +127,8 @@ impl Link {
             catching_up: PartitionQueue::default(),
             urgent: PartitionQueue::default(),
             throttled: PartitionQueue::default(),
+            catch_up: RefCell::default(),
+            copies_backlog_until: Cell::default(),
             announced_at: Cell::default(),
             in_flight: RefCell::default(),
             last_correlation_id: Cell::new(0),
@@ -167,6 +173,7 @@ impl Link {
 
     /// Returns true if the link was connected until now.
     pub(super) fn mark_down(&self) -> bool {
+        self.catch_up.take();
         self.is_up.replace(false)
     }
 

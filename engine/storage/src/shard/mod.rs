@@ -9,6 +9,7 @@
 
 mod apply;
 mod apply_queue;
+mod catch_up;
 mod clock;
 mod context;
 mod coordinator;

@@ -7,6 +7,7 @@ pub(super) mod lease;
 
 use std::rc::Rc;
 
+use engine_runtime::io::Instant;
 use follower_link::FollowerLink;
 use lease::LeaseState;
 
@@ -137,6 +138,12 @@ impl Replicated {
     /// Returns the follower to which this leader sends the partition over `link`.
     pub(super) fn follower_on(&self, link: &Link) -> Option<&FollowerLink> {
         self.followers.iter().find(|follower| std::ptr::eq(&*follower.link, link))
+    }
+
+    /// Tells the replica which followers' brokers are receiving a backlog.
+    pub(super) fn update_backlogs(&mut self, now: Instant) {
+        let is_copying = |link: &Link, broker| link.broker == broker && now < link.copies_backlog_until.get();
+        self.replica.set_copying_backlogs(|broker| self.followers.iter().any(|it| is_copying(&it.link, broker)));
     }
 
     pub(super) fn set_followers(&mut self, followers: Vec<FollowerLink>) {

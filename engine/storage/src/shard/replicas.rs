@@ -53,6 +53,7 @@ use outgoing::LinkConnector;
 use roles::RoleUpdater;
 use wire::protocol::ErrorCode;
 
+pub use super::catch_up::CatchUps;
 use super::message::{Reply, Request};
 use super::partition::Partition;
 use super::replica_state::lease::LeaseState;
@@ -68,6 +69,8 @@ pub struct ReplicationStart {
     pub trust: Trust,
     /// Shared by all shards of the node.
     pub dialer: Arc<Dialer>,
+    /// Shared by all shards of the node.
+    pub catch_ups: Arc<CatchUps>,
     /// Detects the disks that have stopped completing writes.
     pub hung_disks: HungDisks,
 }
@@ -95,10 +98,10 @@ impl Replication {
     ) -> Replication {
         let config = ReplicationConfig::new(start.own, &dependencies.context.settings);
         let lease = Rc::new(LeaseState::new(&dependencies.context.io, config.timing.lease));
-        let links = Rc::new(LinkTable::new(start.dialer));
+        let links = Rc::new(LinkTable::new(start.dialer, start.catch_ups));
         let liveness = Rc::new(Liveness::new(dependencies, config.timing, &lease, &links));
         let replicas = Rc::new(LocalReplicas::new(dependencies, config, &links));
-        let isr = Rc::new(IsrMonitor::new(dependencies, config.timeouts, &lease, &replicas));
+        let isr = Rc::new(IsrMonitor::new(dependencies, config, &lease, &replicas));
         let disks = Rc::new(DiskWatcher::new(dependencies, config, start.hung_disks, &replicas));
         let sender = LogSender::new(dependencies, config, &links, &liveness, &replicas);
         let connector =

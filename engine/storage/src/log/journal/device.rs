@@ -25,8 +25,8 @@ pub(crate) use background::BackgroundWrite;
 use bypass::{BypassControl, CONGESTED_SLOWDOWN, Totals};
 use engine_runtime::io::Instant;
 use engine_runtime::io::local::{Sender, oneshot};
-use engine_runtime::stats::health::NEGLIGIBLE_DELAY;
 use engine_runtime::stats::DiskStats;
+use engine_runtime::stats::health::NEGLIGIBLE_DELAY;
 use scheduler::Scheduler;
 use window::Samples;
 

@@ -1,11 +1,11 @@
 //! The connections that other brokers open to this shard, to send appends and inter-broker requests.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 
-use engine_runtime::io::{Class, Stream, YieldBudget};
+use engine_runtime::io::{Class, Instant, Stream, YieldBudget};
 use engine_runtime::limits::MAX_REPLICATION_MEMORY_WAIT;
 use engine_runtime::link::connection::{MAX_FRAME_BYTES, ShardPeer, ShutdownOnDrop};
 use engine_runtime::link::frame::Sender;
@@ -13,7 +13,7 @@ use engine_runtime::link::reader::FrameReader;
 use engine_runtime::memory::{self, Permit, Reservation};
 use futures_lite::future::or;
 
-use super::config::ReplicationConfig;
+use super::config::{ReplicationConfig, TICK};
 use super::dependencies::Dependencies;
 use super::follower::LogReceiver;
 use super::link_table::LinkTable;
@@ -87,7 +87,13 @@ impl LinkServer {
     /// arrived earlier would wrongly confirm its leadership.
     async fn send_responses(&self, leader_link: &LeaderLink) -> io::Result<()> {
         let push = |message| leader_link.outbox.push(self.config.own, &Frame::Replication(message));
+        let notified_at = Cell::new(Instant::default());
         let flush = || {
+            let now = self.context.io.coarse_now();
+            if self.links.catch_ups.is_receiving(now) && now.since(notified_at.get()) >= TICK {
+                notified_at.set(now);
+                leader_link.outbox.push(self.config.own, &Frame::CopyingBacklog);
+            }
             if let Some(responses) = leader_link.take_responses() {
                 push(Message::Responses(responses));
             }
@@ -169,6 +175,9 @@ impl LinkServer {
             match reader.read_message(&header).await? {
                 Frame::Replication(Message::Appends(appends)) => {
                     for (id, (append, chunks)) in appends {
+                        if append.is_backlog {
+                            self.links.catch_ups.on_received(self.context.io.coarse_now());
+                        }
                         self.receiver.handle_append(leader_link, id, &append, &chunks, &yield_budget).await;
                     }
                 }
@@ -182,7 +191,9 @@ impl LinkServer {
                         leader_link.outbox.push(own, &Frame::Response(number, reply.map(RpcResponse::of)));
                     });
                 }
-                Frame::Replication(Message::Responses(_) | Message::KeepAlive) | Frame::Response(..) => {
+                Frame::Replication(Message::Responses(_) | Message::KeepAlive)
+                | Frame::Response(..)
+                | Frame::CopyingBacklog => {
                     return Err(wrong_direction());
                 }
             }

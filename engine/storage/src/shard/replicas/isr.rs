@@ -1,14 +1,16 @@
 //! A leader's periodic check (tick) of its partitions, and the ISR changes that result from it.
 
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use engine_metadata::metadata::partitions::IsrChange;
 use engine_runtime::io::YieldBudget;
 use engine_runtime::io::local::Notify;
+use engine_runtime::stats::health::NEGLIGIBLE_DELAY;
 use wire::protocol::ErrorCode;
 
+use super::config::{ReplicationConfig, TICK};
 use super::dependencies::Dependencies;
 use super::local::LocalReplicas;
 use crate::log::PartitionId;
@@ -21,6 +23,7 @@ use crate::shard::replica_state::lease::LeaseState;
 pub(super) struct IsrMonitor {
     context: Rc<ShardContext>,
     coordinators: Rc<Coordinators>,
+    own_id: i32,
     timeouts: ReplicationTimeouts,
     lease: Rc<LeaseState>,
     replicas: Rc<LocalReplicas>,
@@ -32,14 +35,15 @@ pub(super) struct IsrMonitor {
 impl IsrMonitor {
     pub(super) fn new(
         dependencies: &Dependencies<'_>,
-        timeouts: ReplicationTimeouts,
+        config: ReplicationConfig,
         lease: &Rc<LeaseState>,
         replicas: &Rc<LocalReplicas>,
     ) -> IsrMonitor {
         IsrMonitor {
             context: dependencies.context.clone(),
             coordinators: dependencies.coordinators.clone(),
-            timeouts,
+            own_id: config.own.node_id,
+            timeouts: config.timeouts,
             lease: lease.clone(),
             replicas: replicas.clone(),
             changes: RefCell::default(),
@@ -53,15 +57,32 @@ impl IsrMonitor {
     pub(super) async fn run_leader_ticks(self: Rc<Self>) {
         let yield_budget = YieldBudget::new(&self.context.io);
         loop {
-            let ids = self.replicas.next_tick().await;
-            yield_budget.map(ids, |id| self.tick_leader(id)).await;
+            let (ids, lateness) = self.replicas.next_tick().await;
+            let mut delaying = BTreeSet::new();
+            yield_budget.map(ids, |id| self.tick_leader(id, &mut delaying)).await;
+            let stats = &self.context.io.stats().replication;
+            // After a pause of this core, the acknowledgements may still be unread.
+            if lateness > NEGLIGIBLE_DELAY {
+                stats.own_wait_ns.add(lateness.as_nanos() as u64);
+                continue;
+            }
+            for broker in delaying {
+                match broker == self.own_id {
+                    true => stats.own_wait_ns.add(TICK.as_nanos() as u64),
+                    false => stats.peer(broker).wait_ns.add(TICK.as_nanos() as u64),
+                }
+            }
         }
     }
 
-    fn tick_leader(&self, id: PartitionId) {
+    /// Checks one partition, and adds the brokers that delay its commits to `delaying`.
+    fn tick_leader(&self, id: PartitionId, delaying: &mut BTreeSet<i32>) {
         let lease_expired = self.replicas.with_replica(id, |replicated, log| {
             let now = self.context.io.now();
             let is_isolated = replicated.replica_mut().check_isolation(now, &self.lease.contacts(), self.timeouts);
+            self.context.io.stats().replication.isolated_checks.add(is_isolated.into());
+            delaying.extend(replicated.replica().delaying_brokers(now));
+            replicated.update_backlogs(now);
             if let Some(change) = replicated.replica_mut().isr_change(now, log, self.timeouts) {
                 // A hung disk is logged once, and not for each of its partitions.
                 if let Some(successor) = change.successor().filter(|_| !replicated.replica().is_disk_hung()) {

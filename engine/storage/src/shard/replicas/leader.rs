@@ -29,8 +29,8 @@ use crate::log::maintenance::retention;
 use crate::log::partition::gaps;
 use crate::log::partition::reader::{ReadBounds, ReadOutcome, WaitPolicy};
 use crate::log::recovery::append_times::TimeSpan;
-use crate::replication::BrokerIncarnation;
 use crate::replication::message::{Append, AppendResponse, Message};
+use crate::replication::{Backlog, BrokerIncarnation};
 use crate::shard::context::ShardContext;
 use crate::shard::fetch::Fetcher;
 use crate::shard::link::{Link, PartitionQueue};
@@ -58,6 +58,15 @@ enum SendOutcome {
     Bytes(usize),
     NotInMemory,
     Throttled,
+    /// The batches must wait for the window of the follower's broker.
+    Backlog,
+}
+
+/// The next send of one partition to a follower.
+struct Due {
+    offsets: Range<i64>,
+    throttles: Throttles,
+    backlog: Option<Backlog>,
 }
 
 /// The bytes of one send from segments.
@@ -66,6 +75,8 @@ struct Sent {
     bytes: usize,
     /// The part that counts against the throttle of an operation.
     move_bytes: usize,
+    /// The end offset of the batches.
+    end: i64,
 }
 
 /// Sends the logs of the partitions that this shard leads over the links to their followers.
@@ -146,7 +157,7 @@ impl LogSender {
                         link.due.push(id);
                     }
                     SendOutcome::NotInMemory if self.is_awaited(link, id) => link.urgent.push(id),
-                    SendOutcome::NotInMemory => link.catching_up.push(id),
+                    SendOutcome::NotInMemory | SendOutcome::Backlog => link.catching_up.push(id),
                     SendOutcome::Throttled => link.throttled.push(id),
                 }
             }
@@ -156,26 +167,30 @@ impl LogSender {
     }
 
     fn add_from_memory(&self, link: &Link, id: PartitionId, max_bytes: usize, appends: &mut Appends) -> SendOutcome {
-        let Some((offsets, throttles)) = self.to_send(link, id) else { return SendOutcome::Nothing };
+        let Some(Due { offsets, throttles, backlog }) = self.to_send(link, id) else { return SendOutcome::Nothing };
         let chunks = match offsets.is_empty() {
             true => Some(Vec::new()),
             false if throttles != Throttles::default() => return SendOutcome::Throttled,
+            false if backlog.is_some() && !self.is_awaited(link, id) => return SendOutcome::Backlog,
             false => self.context.partitions.borrow()[&id].log.borrow().read_for_follower(offsets.clone(), max_bytes),
         };
         let Some(chunks) = chunks else { return SendOutcome::NotInMemory };
         self.add_append(link, id, offsets, chunks, appends).map_or(SendOutcome::NotInMemory, SendOutcome::Bytes)
     }
 
-    /// Returns the offsets to send to the follower next and the throttles that apply, or `None` if nothing is to be
-    /// sent.
-    fn to_send(&self, link: &Link, id: PartitionId) -> Option<(Range<i64>, Throttles)> {
+    /// Returns what to send to the follower next, or `None` if nothing is to be sent.
+    fn to_send(&self, link: &Link, id: PartitionId) -> Option<Due> {
         let partitions = self.context.partitions.borrow();
         let partition = partitions.get(&id)?;
         let it = partition.replicated.as_ref()?;
         let follower = it.follower_on(link)?;
-        let offsets = it.replica().to_send(self.context.io.coarse_now(), link.broker, view(&partition.log.borrow()))?;
-        let throttles = follower.throttles_at(offsets.start);
-        Some((offsets, throttles))
+        let now = self.context.io.coarse_now();
+        let offsets = it.replica().to_send(now, link.broker, view(&partition.log.borrow()))?;
+        let mut throttles = follower.throttles_at(offsets.start);
+        if throttles != Throttles::default() && it.replica().maximal_isr().any(|broker| broker == link.broker) {
+            throttles = Throttles::default();
+        }
+        Some(Due { backlog: it.replica().backlog_of(now, link.broker, &offsets), offsets, throttles })
     }
 
     /// Notes that `bytes` with the offsets `sent` went to the follower, and returns the part that counts against the
@@ -213,8 +228,11 @@ impl LogSender {
         let bytes = chunks.iter().map(Bytes::len).sum();
         let end =
             if offsets.is_empty() { offsets.end } else { gaps::covered_end_offset(&log, offsets.clone(), &chunks)? };
-        let replica =
-            partition.replicated.as_mut().expect("a leader partition must have replication state").replica_mut();
+        let replicated = partition.replicated.as_mut().expect("a leader partition must have replication state");
+        let backlog = replicated.replica().backlog_of(self.context.io.coarse_now(), link.broker, &offsets);
+        let is_backlog = backlog == Some(Backlog::Returning)
+            && replicated.follower_on(link).is_some_and(|it| it.throttles_at(offsets.start) == Throttles::default());
+        let replica = replicated.replica_mut();
         let first =
             chunks.first().and_then(|chunk| batches(chunk).flatten().next()).filter(|batch| batch.record_count() > 0);
         let first_batch = first.map_or(offsets.start, |batch| batch.base_offset().min(offsets.start));
@@ -230,8 +248,13 @@ impl LogSender {
             ),
             false => (0, Vec::new()),
         };
-        let mut append =
-            Append { first_batch, age_ms, append_ages, ..replica.send(link.broker, offsets.start..end, view(&log)) };
+        let mut append = Append {
+            first_batch,
+            age_ms,
+            append_ages,
+            is_backlog,
+            ..replica.send(link.broker, offsets.start..end, view(&log))
+        };
         if planted!(AppendByBase)
             && let Some(batch) = first
         {
@@ -239,6 +262,7 @@ impl LogSender {
         }
         appends.push((id, (append, chunks)));
         link.stats.sent_bytes.add(bytes as u64);
+        link.catch_up.borrow_mut().on_append(bytes);
         Some(bytes)
     }
 
@@ -256,7 +280,7 @@ impl LogSender {
             link.wait_for_capacity(self.links.send_bytes(link, CATCH_UP_READ_BYTES)).await;
             let Some(id) = queue.pop() else { continue };
             // A partition that has become throttled moves to the other queue at the next tick.
-            if self.to_send(link, id).is_some_and(|(_, throttles)| throttles == Throttles::default()) {
+            if self.to_send(link, id).is_some_and(|due| due.throttles == Throttles::default()) {
                 self.send_piece(link, id, self.links.send_bytes(link, CATCH_UP_READ_BYTES)).await;
             }
         }
@@ -273,7 +297,8 @@ impl LogSender {
         loop {
             link.throttled.wait_non_empty().await;
             let Some(id) = link.throttled.pop() else { continue };
-            let Some((_, Throttles { leader_side, follower_side, is_move })) = self.to_send(link, id) else { continue };
+            let Some(due) = self.to_send(link, id) else { continue };
+            let Throttles { leader_side, follower_side, is_move } = due.throttles;
             let from_leader = async |bytes| {
                 context.rate_limiters.leader.acquire(&context.io, bytes, || leader_rate(context)).await;
                 true
@@ -315,8 +340,14 @@ impl LogSender {
         matches!(reply.await, Some(Reply::AcquireFollowerRate))
     }
 
-    /// Sends a partition's next durable batches: up to `max_bytes`, but at least one.
+    /// Sends a partition's next durable batches: up to `max_bytes`, but at least one. Unless a commit waits for them,
+    /// they wait for the window of the follower's broker.
     async fn send_piece(&self, link: &Link, id: PartitionId, max_bytes: usize) -> Sent {
+        let admitted = match self.is_awaited(link, id) {
+            true => None,
+            false => Some(self.links.catch_ups.admit(&self.context.io, link.broker).await),
+        };
+        let max_bytes = admitted.as_ref().map_or(max_bytes, |(_, piece_bytes)| max_bytes.min(*piece_bytes));
         let sent = self.try_send_piece(link, id, max_bytes).await.unwrap_or_else(|error| {
             tracing::error!(
                 partition = %self.context.partition_name(id),
@@ -328,6 +359,9 @@ impl LogSender {
             });
             Sent::default()
         });
+        if let Some((piece, _)) = admitted.filter(|_| sent.bytes > 0) {
+            link.catch_up.borrow_mut().on_sent(piece, (id, sent.end), sent.bytes, link.stats.lag.get());
+        }
         self.context.io.yield_now().await;
         sent
     }
@@ -341,7 +375,7 @@ impl LogSender {
     }
 
     async fn try_send_piece(&self, link: &Link, id: PartitionId, max_bytes: usize) -> io::Result<Sent> {
-        let Some((offsets, _)) = self.to_send(link, id) else { return Ok(Sent::default()) };
+        let Some(Due { offsets, .. }) = self.to_send(link, id) else { return Ok(Sent::default()) };
         let (log, epoch) = self
             .context
             .partitions
@@ -369,7 +403,7 @@ impl LogSender {
         let found = self.fetcher.read_within(&log, bounds).await;
         let is_same = self.context.leads_in(id) == epoch;
         link.due.push(id);
-        if !is_same || self.to_send(link, id).is_none_or(|(now, _)| now.start != offsets.start) {
+        if !is_same || self.to_send(link, id).is_none_or(|now| now.offsets.start != offsets.start) {
             return Ok(Sent::default());
         }
         let corrupt = || io::Error::other(format!("the records at offset {} are corrupt", offsets.start));
@@ -378,7 +412,11 @@ impl LogSender {
         let bytes = self.add_append(link, id, offsets.start..end, chunks, &mut appends).ok_or_else(corrupt)?;
         let sent_end = appends.last().map_or(offsets.start, |(_, (append, _))| append.to);
         self.push_appends(link, appends);
-        Ok(Sent { bytes, move_bytes: self.charge_move(link, id, offsets.start..sent_end, bytes, durable_end) })
+        Ok(Sent {
+            bytes,
+            end: sent_end,
+            move_bytes: self.charge_move(link, id, offsets.start..sent_end, bytes, durable_end),
+        })
     }
 
     /// Handles a follower's response to an append.
@@ -390,12 +428,14 @@ impl LogSender {
         response: &AppendResponse,
     ) {
         let timeouts = self.config.timeouts;
+        let now = self.context.io.now();
+        link.catch_up.borrow_mut().on_response(now, id, response);
         let may_resume = self.replicas.with_replica(id, |it, log| {
             let may_resume = it.replica().resumes_on_progress(from.broker);
             if matches!(response, AppendResponse::Fenced(epoch) if *epoch > it.replica().epoch()) {
                 self.liveness.mark_image_stale();
             }
-            it.replica_mut().on_response(self.context.io.now(), from, response, log, timeouts);
+            it.replica_mut().on_response(now, from, response, log, timeouts);
             may_resume
         });
         if may_resume == Some(true) || matches!(response, AppendResponse::Mismatch(..)) {

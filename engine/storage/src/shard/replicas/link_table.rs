@@ -13,6 +13,7 @@ use super::dialer::Dialer;
 use crate::log::PartitionId;
 use crate::replication::BrokerIncarnation;
 use crate::replication::message::AppendResponse;
+use crate::shard::catch_up::CatchUps;
 use crate::shard::link::{LeaderLink, Link, Target};
 
 /// The least to which [`LinkTable::send_bytes`] reduces a size.
@@ -24,11 +25,12 @@ pub(super) struct LinkTable {
     outgoing: RefCell<BTreeMap<(i32, usize), Rc<Link>>>,
     incoming: RefCell<BTreeMap<(i32, usize), Rc<LeaderLink>>>,
     pub dialer: Arc<Dialer>,
+    pub catch_ups: Arc<CatchUps>,
 }
 
 impl LinkTable {
-    pub(super) fn new(dialer: Arc<Dialer>) -> LinkTable {
-        LinkTable { dialer, ..LinkTable::default() }
+    pub(super) fn new(dialer: Arc<Dialer>, catch_ups: Arc<CatchUps>) -> LinkTable {
+        LinkTable { dialer, catch_ups, ..LinkTable::default() }
     }
 
     pub(super) fn outgoing(&self, broker: i32, shard: usize) -> Option<Rc<Link>> {

@@ -170,10 +170,12 @@ impl LocalReplicas {
     }
 
     /// Waits until a partition needs a tick, and then for one [`TICK`]. Takes all partitions that need one by then.
-    pub(super) async fn next_tick(&self) -> BTreeSet<PartitionId> {
+    /// Also returns by how much the tick is late.
+    pub(super) async fn next_tick(&self) -> (BTreeSet<PartitionId>, Duration) {
         self.tick_notify.wait_until(|| (!self.needs_tick.borrow().is_empty()).then_some(())).await;
-        self.context.io.sleep(TICK).await;
-        self.needs_tick.take()
+        let due = self.context.io.now() + TICK;
+        self.context.io.sleep_until(due).await;
+        (self.needs_tick.take(), self.context.io.now().since(due))
     }
 }
 

@@ -236,6 +236,10 @@ impl LinkConnector {
                     self.store.log_start_advanced.notify();
                 }
                 Frame::Replication(Message::KeepAlive) => self.lease.on_keep_alive(incarnation_of(from)),
+                Frame::CopyingBacklog => {
+                    // The follower repeats this with each keep-alive.
+                    link.copies_backlog_until.set(self.context.io.now() + self.config.timing.heartbeat * 3 / 2);
+                }
                 Frame::Response(number, response) => link.finish_request(number, response.map(RpcResponse::into_reply)),
                 Frame::Replication(Message::Appends(_)) | Frame::Request(..) => return Err(wrong_direction()),
             }

@@ -31,8 +31,16 @@ pub(super) enum Frame {
     /// An inter-broker request, with a correlation id that the response echoes.
     Request(u64, RpcRequest),
     Response(u64, Option<RpcResponse>),
+    /// From a follower: its broker is receiving a backlog, from any leader.
+    CopyingBacklog,
 }
-variants!(Frame { 1 => Replication(message), 2 => Request(number, rpc), 3 => Response(number, rpc_response) });
+variants!(Frame {
+    1 => Replication(message),
+    2 => Request(number, rpc),
+    3 => Response(number, rpc_response),
+    #[since(V2)]
+    4 => CopyingBacklog,
+});
 
 /// Returns the error for a [`Frame`] that only the other end of a link may receive.
 pub(super) fn wrong_direction() -> io::Error {

@@ -15,6 +15,7 @@ use engine_control::quorum::member::{Member, MemberEvent};
 use engine_control::quorum::storage::metadata_log::MetadataLog;
 use engine_metadata::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint, NodeInfo};
 use engine_metadata::metadata::configs::broker_configs::ConfigSource;
+use engine_metadata::metadata::degraded::{BrokerCondition, MIN_COPIES};
 use engine_metadata::metadata::features::local_node_info;
 use engine_metadata::metadata::partitions::PartitionState;
 use engine_metadata::metadata::{MetadataImage, min_isr};
@@ -33,10 +34,13 @@ use super::data_dir::{claim, find_metadata};
 use super::disk_generation::DiskGeneration;
 use super::events::EventLog;
 use super::vote::Vote;
-use super::{StartError, health, identity};
+use super::{StartError, health, health_report, identity};
 
 /// Maximum time that a controlled shutdown waits for partition leadership to move to other brokers.
 const CONTROLLED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time that a controlled shutdown waits before that, for a degraded broker to rejoin the ISRs.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
+const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum number of partitions named in the warning that stopping this broker will leave partitions under min ISR.
 const MAX_LISTED_PARTITIONS: usize = 10;
 
@@ -175,6 +179,19 @@ fn warn_about_shutdown(image: &MetadataImage, own: i32) {
     }
 }
 
+/// Returns true if an ISR needs a running, degraded broker to rejoin, so that it can spare broker `own`.
+fn needs_degraded_broker(image: &MetadataImage, own: i32) -> bool {
+    let can_rejoin = |id: &i32| *id != own && image.is_degraded(*id) && !image.is_fenced(*id);
+    image.conditions.keys().any(can_rejoin)
+        && image.topics.values().any(|topic| {
+            let min = image.min_insync_replicas(topic);
+            topic.partitions.iter().any(|it| {
+                let is_at_risk = it.isr.contains(&own) && it.isr.len() <= it.effective_min_isr(min).max(MIN_COPIES);
+                is_at_risk && it.replicas.iter().any(|id| can_rejoin(id) && !it.isr.contains(id))
+            })
+        })
+}
+
 impl Core {
     /// Registers this broker with the controller, and returns the cluster metadata. The registration lists the logs
     /// that may have lost data, and those whose directories are missing. If `journals_lost` is true, that includes
@@ -239,6 +256,7 @@ impl Core {
     pub(super) async fn serve_cluster(&self, member: &Member, data_dir: &Path, events: &EventLog) {
         let core = self.downgrade();
         member.set_listener(move |event| core.get().map_or((), |core| core.forward_event(event)));
+        member.set_health_source(health_report::reporter(self.io().clone(), self.0.shard_stats.clone()));
         let vote = Vote::new(self, member, member.joined().await.directory_id, self.cluster_address());
         or(
             self.maintain_node_info(member, DiskGeneration::new(self.io(), data_dir)),
@@ -350,6 +368,7 @@ impl Core {
                 member.mark_ready().await;
             }
             BrokerState::Stopping => {
+                or(self.let_degraded_brokers_rejoin(&member), self.io().sleep(REJOIN_TIMEOUT)).await;
                 warn_about_shutdown(&member.image(), self.config().node_id);
                 let timeout = async {
                     self.io().sleep(CONTROLLED_SHUTDOWN_TIMEOUT).await;
@@ -362,6 +381,24 @@ impl Core {
             }
         }
         self.send(from, Message::ControlReply(token, ControllerReply::Done(Ok(()))));
+    }
+
+    /// If another broker is degraded, announces that this one is about to stop. Then waits until the degraded broker is
+    /// in the ISRs that need it.
+    async fn let_degraded_brokers_rejoin(&self, member: &Member) {
+        let id = self.config().node_id;
+        let image = member.image();
+        if !image.conditions.keys().any(|other| *other != id && image.is_degraded(*other)) {
+            return;
+        }
+        tracing::info!("another broker is degraded; waiting for it to rejoin the ISRs before this broker stops");
+        let incarnation = member.joined().await.sender.incarnation;
+        let request = ControllerRequest::SetCondition { id, incarnation, condition: Some(BrokerCondition::Stopping) };
+        if let Some(ControllerReply::Done(Ok(()))) = member.request(self.io(), request).await {
+            while needs_degraded_broker(&member.image(), id) {
+                self.io().sleep(REJOIN_POLL_INTERVAL).await;
+            }
+        }
     }
 
     /// Task that sends the shard's pending ISR changes to the controller in batches. Runs until the node stops.

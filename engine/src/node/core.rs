@@ -36,7 +36,7 @@ use engine_storage::shard::exchange::{Exchange, PendingProduce, ProduceBatch, Pr
 use engine_storage::shard::message::{Produce, Reply, Request};
 use engine_storage::shard::node_events::NodeEvents;
 use engine_storage::shard::rate_limits::NodeRateLimiters;
-use engine_storage::shard::replicas::Dialer;
+use engine_storage::shard::replicas::{CatchUps, Dialer};
 use engine_storage::shard::reply::{ReplyRouter, ReplyTo};
 use engine_storage::shard::sampling::PartitionSampler;
 use engine_storage::shard::storage::hung_disks::DiskReports;
@@ -46,6 +46,7 @@ use engine_storage::shard::{Prevalidator, PublishedImage, Shard, SubjectIds};
 use wire::protocol::{ApiError, ErrorCode};
 
 use super::calls::{CallMessage, Calls};
+use super::health_report::ShardStats;
 use super::strays::PartitionLocations;
 use super::{NodeConfig, StartError};
 
@@ -172,6 +173,8 @@ pub struct ShardRecovery {
     pub(super) transaction_ends: Arc<TransactionEnds>,
     pub(super) devices: Arc<NodeDevices>,
     pub(super) dialer: Arc<Dialer>,
+    pub(super) catch_ups: Arc<CatchUps>,
+    pub(super) shard_stats: Arc<ShardStats>,
     pub(super) disk_reports: Arc<[DiskReports]>,
     pub(super) trash: Arc<Trash>,
 }
@@ -244,6 +247,8 @@ pub(crate) struct CoreState {
     pub(super) member: RefCell<Option<Rc<Member>>>,
     pub(super) expelled: RefCell<Option<MemberError>>,
     pub(super) expelled_notify: Notify,
+    /// Empty except on the metadata core of a cluster's broker.
+    pub(super) shard_stats: Arc<ShardStats>,
 }
 
 impl ReplyRouter for CoreState {

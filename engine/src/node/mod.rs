@@ -22,6 +22,7 @@ mod events;
 pub mod fetch_sessions;
 pub mod group_lag;
 mod health;
+mod health_report;
 mod identity;
 pub(crate) mod journal_dir;
 pub mod kafka_storage;
@@ -345,6 +346,7 @@ async fn start_core(io: Io, mailbox: Mailbox<Message>, config: Arc<NodeConfig>) 
         member: RefCell::default(),
         expelled: RefCell::default(),
         expelled_notify: Notify::default(),
+        shard_stats: Arc::default(),
     };
     let core = Core(Rc::new(state));
     if io.core() == config.metadata_core() {

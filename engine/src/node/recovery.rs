@@ -199,7 +199,14 @@ impl Core {
         let journal_disk = self.journal_disk().await;
         let replication = match start.sender.zip(config.cluster.as_ref()) {
             Some((own, cluster)) => {
-                Some(ReplicationStart { own, trust: cluster.trust.clone(), dialer: start.dialer, hung_disks })
+                start.shard_stats.add(self.io().stats());
+                Some(ReplicationStart {
+                    own,
+                    trust: cluster.trust.clone(),
+                    dialer: start.dialer,
+                    catch_ups: start.catch_ups,
+                    hung_disks,
+                })
             }
             None => {
                 io.spawn(Class::Background, hung_disks.log_changes());

@@ -20,7 +20,7 @@ use engine_storage::log::recovery::{self, Recovered, RecoveredJournal};
 use engine_storage::log::segment::trash::{self, Trash};
 use engine_storage::shard::node_events::NodeEvents;
 use engine_storage::shard::rate_limits::NodeRateLimiters;
-use engine_storage::shard::replicas::Dialer;
+use engine_storage::shard::replicas::{CatchUps, Dialer};
 use engine_storage::shard::storage::hung_disks::DiskReports;
 use engine_storage::shard::transaction_ends::TransactionEnds;
 
@@ -319,8 +319,11 @@ impl Core {
         let trash = Arc::new(Trash::new(&self.config().data_dirs, self.config().deletion_step_bytes));
         let devices = Arc::new(NodeDevices::default());
         let dialer = Arc::new(Dialer::default());
+        let catch_ups = Arc::new(CatchUps::default());
         let start = |shard| ShardRecovery {
             dialer: dialer.clone(),
+            catch_ups: catch_ups.clone(),
+            shard_stats: self.0.shard_stats.clone(),
             devices: devices.clone(),
             image: image.clone(),
             journal: journal_of(shard),

@@ -14,10 +14,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use engine_metadata::metadata::brokers::{Broker, BrokerStatus, FenceReason};
+use engine_metadata::metadata::degraded::BrokerCondition;
 use engine_metadata::metadata::image::Topic;
 use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
-use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use engine_metadata::metadata::{MetadataImage, MetadataRecord, features};
 use engine_runtime::ids::PartitionId;
+use engine_runtime::version::Version;
 use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use super::Context;
@@ -243,6 +245,16 @@ pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(),
     Ok(())
 }
 
+/// Sets the condition of one process of a broker. Does nothing before level 2, or if an operator has degraded the broker.
+pub(super) fn set_condition(context: &mut Context<'_>, id: i32, incarnation: Uuid, condition: Option<BrokerCondition>) {
+    let image = context.image;
+    let before = image.conditions.get(&id).copied();
+    let may_change = features::version(image) >= Version::V2 && before != Some(BrokerCondition::LeavesIsr);
+    if may_change && before != condition && image.incarnation(id) == Some(incarnation) {
+        context.records.push(MetadataRecord::BrokerCondition { id, condition });
+    }
+}
+
 /// Returns the number of partitions that match `filter` and whose only electable replica is on broker `id`.
 async fn count_last_replicas(context: &Context<'_>, id: i32, filter: impl Fn(PartitionId) -> bool) -> usize {
     let mut count = 0;
@@ -282,8 +294,7 @@ pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTree
                 && !image.is_fenced(*member)
                 && fenced().all(|other| has_outlived(*member, other))
         };
-        let witness =
-            state.replicas.iter().copied().filter(is_witness).min_by_key(|it| image.operations.is_drained(*it));
+        let witness = state.replicas.iter().copied().filter(is_witness).min_by_key(|it| image.is_demoted(*it));
         if witness.is_none() && has_pending_removal(&image, state) {
             pending.extend(fenced());
         }

@@ -26,6 +26,7 @@ pub mod returning;
 pub mod scram;
 pub mod sessions;
 mod slots;
+pub mod slow_brokers;
 mod tokens;
 pub mod topics;
 pub mod voters;
@@ -231,6 +232,14 @@ impl Controller {
             }
             ControllerRequest::RestoreLeaders(ids) => {
                 ControllerReply::Pending(Ok(elections::restore_leaders(&mut context, ids).await))
+            }
+            ControllerRequest::SetCondition { id, incarnation, condition } => {
+                brokers::set_condition(&mut context, *id, *incarnation, *condition);
+                ControllerReply::Done(Ok(()))
+            }
+            ControllerRequest::RelieveLeaders(ids) => {
+                operations::steps::move_leaders(&mut context, ids).await;
+                ControllerReply::Done(Ok(()))
             }
             ControllerRequest::RestoreVote(id, voter) => {
                 ControllerReply::Done(voters::restore(&mut context, *id, voter))

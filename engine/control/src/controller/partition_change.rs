@@ -263,12 +263,12 @@ impl<'a> PartitionChange<'a> {
     }
 
     /// Elects a leader: an unfenced ISR member if possible, otherwise an unfenced member of the eligible leader
-    /// replicas (ELR). A drained broker comes last in either group. See rule R16 in `engine/docs/replication.md`.
+    /// replicas (ELR). A demoted broker comes last in either group. See rule R16 in `engine/docs/replication.md`.
     fn elect(&mut self) {
         let first_unfenced = |candidates: &[i32]| {
             let replicas = self.after.replicas.iter().copied();
             let unfenced = replicas.filter(|replica| candidates.contains(replica) && !self.image.is_fenced(*replica));
-            unfenced.min_by_key(|replica| self.image.operations.is_drained(*replica))
+            unfenced.min_by_key(|replica| self.image.is_demoted(*replica))
         };
         let from_isr = self.successor.or_else(|| first_unfenced(&self.after.isr));
         let mut from_elr = first_unfenced(&self.after.elr).filter(|_| from_isr.is_none());

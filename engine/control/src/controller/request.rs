@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use engine_metadata::metadata::acls::{AclBinding, AclFilter};
 use engine_metadata::metadata::brokers::{Broker, Voter};
+use engine_metadata::metadata::degraded::BrokerCondition;
 use engine_metadata::metadata::mirrors::PartitionUpdate;
 use engine_metadata::metadata::partitions::IsrChange;
 use engine_metadata::metadata::scram::Secret;
@@ -99,6 +100,18 @@ pub enum ControllerRequest {
     /// Moves leadership back to those of the given brokers that are in all of their ISRs. The reply lists the brokers
     /// that still miss leaderships. Only the active controller itself makes this request.
     RestoreLeaders(BTreeSet<i32>),
+    /// Sets the condition of a broker, unless it has restarted or an operator has degraded it.
+    SetCondition {
+        /// The broker id.
+        id: i32,
+        /// The process that the condition is meant for.
+        incarnation: Uuid,
+        /// The new condition, or `None` for an ordinary broker.
+        condition: Option<BrokerCondition>,
+    },
+    /// Moves leaderships away from the demoted brokers, and from the given ones, whose data may reach no follower. Only
+    /// the active controller itself makes this request.
+    RelieveLeaders(BTreeSet<i32>),
     /// Takes the next step towards a vote for the given node and its current disk: removes the vote of the node's
     /// previous disk, or else adds the new one.
     RestoreVote(i32, Voter),
@@ -210,6 +223,10 @@ variants!(ControllerRequest {
     35 => Operations(json),
     36 => ChangeMirror(name, change),
     37 => UpdateMirroredPartitions(updates),
+    #[since(V2)]
+    38 => SetCondition { id, incarnation, condition },
+    #[since(V2)]
+    39 => RelieveLeaders(ids),
 });
 
 /// A topic to create.
@@ -483,6 +500,8 @@ impl ControllerRequest {
             }
             ControllerRequest::ChangeMirror(..) => ControllerReply::Partitions(vec![reject()]),
             ControllerRequest::RebalanceLeaders
+            | ControllerRequest::SetCondition { .. }
+            | ControllerRequest::RelieveLeaders(_)
             | ControllerRequest::UpdateMirroredPartitions(_)
             | ControllerRequest::MaintainPartitions
             | ControllerRequest::Operate(_)

@@ -3,7 +3,7 @@
 //! A broker becomes *returning* when it is unfenced. After a delay, the active controller checks at intervals whether the
 //! broker is in all of its ISRs, and then moves the leaderships. A broker that fails soon after it returned would disturb
 //! its clients again, so each such failure doubles the delay. A controlled shutdown does not count as a failure.
-//! Neither does a drain, whose end counts as a return.
+//! Neither does a drain or a degradation, whose end counts as a return.
 //!
 //! Every voter tracks the brokers, so the delays survive a change of the active controller. A new active controller
 //! checks each broker once, because it cannot know whether its predecessor had finished.
@@ -46,7 +46,7 @@ impl ReturningBrokers {
         self.brokers.retain(|id, _| image.brokers.contains_key(id));
         for (id, broker) in &image.brokers {
             let history = self.brokers.entry(*id).or_default();
-            let drain = image.operations.is_drained(*id).then_some(FenceReason::Stopping);
+            let drain = image.is_demoted(*id).then_some(FenceReason::Stopping);
             match (history.unfenced_at, broker.status.fence.or(drain)) {
                 (None, None) => {
                     let delay = MIN_DELAY * (1 << history.failures.min(MAX_DOUBLINGS));

@@ -6,7 +6,7 @@
 //!
 //! Invariant: a reply is sent only after all the metadata that it depends on is committed and applied.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,6 +24,7 @@ use super::{QuorumError, decode_records};
 use crate::controller::brokers::Registration;
 use crate::controller::returning::ReturningBrokers;
 use crate::controller::sessions::{Admission, Sessions};
+use crate::controller::slow_brokers::SlowBrokerDetector;
 use crate::controller::voters::{AUTO_JOIN, AUTO_REPLACE_DISK};
 use crate::controller::{Controller, ControllerReply, ControllerRequest, Decision};
 
@@ -83,6 +84,11 @@ pub(super) struct QuorumController {
     maintenance_at: Option<Instant>,
     rebalance_at: Option<Instant>,
     returning: ReturningBrokers,
+    pub slow_brokers: SlowBrokerDetector,
+    /// True if the detector has run since the controller last acted on it.
+    has_new_verdict: bool,
+    /// The metadata offset and the argument of the last [`ControllerRequest::RelieveLeaders`].
+    relieved: Option<(i64, BTreeSet<i32>)>,
 }
 
 impl QuorumController {
@@ -106,6 +112,9 @@ impl QuorumController {
             maintenance_at: None,
             rebalance_at: None,
             returning: ReturningBrokers::default(),
+            slow_brokers: SlowBrokerDetector::default(),
+            has_new_verdict: false,
+            relieved: None,
         }
     }
 
@@ -142,6 +151,7 @@ impl QuorumController {
         let after_lease = self.io.now() + self.sessions.timing().lease;
         if self.delta.has_brokers {
             self.maintenance_at = Some(after_lease);
+            self.slow_brokers.observe(self.io.now(), self.controller.image());
             self.returning.observe(self.io.now(), self.controller.image());
         } else if self.delta.has_broker_configs || !self.delta.topics.is_empty() {
             self.maintenance_at.get_or_insert(after_lease);
@@ -321,6 +331,9 @@ impl QuorumController {
             }
         }
         self.process_registrations(draft).await;
+        if std::mem::take(&mut self.has_new_verdict) {
+            self.degrade_brokers(draft).await;
+        }
         if draft.data.is_empty() && self.maintenance_at.take_if(|at| *at <= now).is_some() {
             let reply = self.add(draft, &ControllerRequest::MaintainPartitions).await;
             self.maintenance_at = reply.is_none().then_some(now);
@@ -333,6 +346,29 @@ impl QuorumController {
                 self.next_rebalance().map(|at| if draft.data.len() > before { now + REBALANCE_STEP } else { at });
         }
         self.restore_leaders(draft).await;
+    }
+
+    /// Lets the detector of slow brokers run. Returns true if this node's broker is degraded or should be.
+    pub(super) fn judge_brokers(&mut self) -> bool {
+        self.has_new_verdict |= self.slow_brokers.evaluate(self.io.now());
+        let settings = self.controller.settings();
+        self.image().is_degraded(settings.node_id)
+            || self.slow_brokers.to_degrade(self.image(), settings).contains_key(&settings.node_id)
+    }
+
+    /// Records which brokers are degraded, and moves their leaderships.
+    async fn degrade_brokers(&mut self, draft: &mut Draft) {
+        let requests = self.slow_brokers.requests(draft.controller.image(), self.controller.settings());
+        for request in &requests {
+            self.add(draft, request).await;
+        }
+        let cut_off = self.slow_brokers.cut_off();
+        let inputs = Some((self.image().offset, cut_off.clone()));
+        let is_needed = !cut_off.is_empty() || !draft.controller.image().conditions.is_empty();
+        if is_needed && (self.relieved != inputs || !requests.is_empty()) {
+            self.relieved = inputs;
+            self.add(draft, &ControllerRequest::RelieveLeaders(cut_off)).await;
+        }
     }
 
     /// Gives returning brokers their preferred leaderships back, if `auto.leader.rebalance.enable` is set.

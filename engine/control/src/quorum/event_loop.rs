@@ -290,6 +290,8 @@ impl<'a> EventLoop<'a> {
                 }
             }
             components.voter.tick();
+            let is_degraded = components.voter.has_vote() && components.active.judge_brokers();
+            components.voter.resign_if_unfit(is_degraded, self.peers.log_failures(), self.config.timing.lease);
             self.advance(&mut components).await?;
             if components.voter.has_vote() {
                 self.propose(&mut components).await;
@@ -548,6 +550,12 @@ impl<'a> EventLoop<'a> {
             Message::Hello(hello) => self.on_hello(from, hello),
             Message::Raft(RaftMessage(message), _) => voter.step(from.node_id, message, active),
             Message::NodeHeartbeat(node_heartbeat) => self.on_node_heartbeat(from, node_heartbeat, components),
+            Message::Health(report) => {
+                active.slow_brokers.on_report(self.io.now(), from.node_id, from.incarnation, report);
+                if active.term().is_some() {
+                    self.peers.reply(from, Message::Verdict(active.slow_brokers.verdict().clone()));
+                }
+            }
             Message::Register(registration, echo) => {
                 drop(active.registrations.insert(from.node_id, (from, *registration, echo)))
             }
@@ -570,7 +578,11 @@ impl<'a> EventLoop<'a> {
                 self.peers.set_address_book(self.address_book(active.image()));
             }
             Message::Request(_) | Message::Welcome(..) | Message::Voters(..) => {}
-            Message::ControllerHeartbeat(_) | Message::Reply(..) | Message::RequestLoad(_) | Message::Load(..) => {
+            Message::ControllerHeartbeat(_)
+            | Message::Reply(..)
+            | Message::RequestLoad(_)
+            | Message::Load(..)
+            | Message::Verdict(_) => {
                 unreachable!("a message reached the quorum event loop, but should have been handled on receipt")
             }
         }

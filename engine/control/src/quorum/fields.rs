@@ -13,6 +13,8 @@ use crate::controller::operations::steps::{Move, Step};
 use crate::controller::quotas::QuotaAlteration;
 use crate::controller::scram::{SaltedPassword, ScramAlteration};
 use crate::controller::sessions::Heartbeat;
+use crate::controller::slow_brokers::Verdict;
+use crate::controller::slow_brokers::report::HealthReport;
 use crate::controller::voters::{NodeState, QuorumState};
 use crate::controller::{
     ConfigChange, ConfigEntry, ConfigResource, ConfigSynonym, CreatedTopic, DeletedTopic, NewPartitions, NewTopic,
@@ -38,6 +40,23 @@ fields!(LoadReport {
     #[since(V2)]
     rates
 });
+
+fields!(HealthReport {
+    interval,
+    paused,
+    overdue,
+    writes,
+    write_time,
+    write_squares,
+    written_bytes,
+    sent_bytes,
+    received_bytes,
+    own_wait,
+    waits,
+    probe_delays,
+    has_isolated_leaders
+});
+fields!(Verdict { slow, wants_probes });
 
 fields!(NewTopic { name, partitions, replication_factor, assignments, configs });
 fields!(TopicName { name, id });

@@ -35,6 +35,7 @@ use super::discovery::Discovery;
 use super::driver::{Driver, DriverInbox};
 use super::event_loop::EventLoop;
 use super::forwarder::{ControllerContact, Forwarder};
+use super::health::HealthMonitor;
 use super::loopback::Loopback;
 pub use super::message::Lease;
 use super::message::{ControllerHeartbeat, Message, NodeHeartbeat};
@@ -43,6 +44,7 @@ use super::voter::RaftMessage;
 use crate::controller::brokers::{Registration, SuspectLogs};
 use crate::controller::operations::load::LoadReport;
 use crate::controller::sessions::{Heartbeat, SessionTiming};
+use crate::controller::slow_brokers::report::HealthReport;
 use crate::controller::{ControllerReply, ControllerRequest, MetadataLimits};
 
 /// How often this node checks on its unanswered requests to the controller. Until its broker is registered, it also
@@ -198,6 +200,7 @@ pub struct Member {
     nonces: RefCell<BTreeMap<i32, u64>>,
     /// Wakes this node's heartbeat task, so that it sends the next heartbeat to the voters immediately.
     heartbeat_notify: Notify,
+    health: RefCell<HealthMonitor>,
 
     controller: Cell<Option<ControllerContact>>,
     /// The committed metadata offset that the active controller reported in its last heartbeat.
@@ -420,6 +423,11 @@ impl Member {
         self.listener.replace(Some(Box::new(listener)));
     }
 
+    /// Starts the health reports. Each call of `source` must cover the time since the previous one.
+    pub fn set_health_source(&self, source: impl FnMut() -> HealthReport + 'static) {
+        self.health.borrow_mut().source = Some(Box::new(source));
+    }
+
     /// Tells the controller that the broker has opened its logs. Waits until the metadata that clients see shows the
     /// broker as unfenced.
     pub async fn mark_ready(&self) {
@@ -496,6 +504,7 @@ impl Member {
                 self.forwarder.borrow_mut().on_reply(number, offset, reply);
                 return self.forward_notify.notify();
             }
+            Event::Message(_, Message::Verdict(verdict), _) => return self.health.borrow_mut().on_verdict(io, verdict),
             Event::Message(from, Message::RequestLoad(number), _) => {
                 self.load_request.set(Some((from.node_id, number)));
                 return self.load_notify.notify();
@@ -571,9 +580,16 @@ impl Member {
 
     /// Task that sends this node's heartbeats to every voter of the metadata quorum. It also resends the broker's
     /// registration request until the metadata shows the broker as registered.
-    async fn node_heartbeat(&self, io: &Io, config: &MemberConfig, peers: &Peers<Message>) -> Result<(), MemberError> {
+    async fn node_heartbeat(
+        &self,
+        io: &Io,
+        config: &MemberConfig,
+        peers: &Rc<Peers<Message>>,
+    ) -> Result<(), MemberError> {
         let Joined { sender: Sender { node_id: broker, incarnation, .. }, directory_id, .. } = self.joined().await;
         let mut was_registered = false;
+        let mut position = None;
+        let mut progressed_at = io.now();
         loop {
             let (seen, image, is_registered) = (self.heartbeat_notify.generation(), self.image(), self.is_registered());
             // A broker registers only once its metadata is current. An older image could miss an undrain.
@@ -592,13 +608,22 @@ impl Member {
             // partitions to lead.
             let is_stuck = io.now().since(self.iteration_started.get()) > config.timing.lease;
             self.is_active.update(|is_active| is_active && !is_stuck);
-            if is_stuck && self.committed_by_raft.get() as i64 > image.offset {
+            let current = (image.offset, self.receiving.get());
+            if position.replace(current) != Some(current) || self.committed.get() <= image.offset {
+                progressed_at = io.now();
+            }
+            // The controller's heartbeats can arrive while its entries do not.
+            let misses_entries = io.now().since(progressed_at) > config.timing.lease;
+            if misses_entries || is_stuck && self.committed_by_raft.get() as i64 > image.offset {
                 self.emit(MemberEvent::StaleMetadata);
             }
             let registration = self.registration.borrow().clone().filter(|_| !is_registered);
             let mut voters: BTreeSet<i32> = config.controllers.keys().chain(image.voters.keys()).copied().collect();
             voters.extend(self.hints.borrow().1.keys());
             voters.extend(self.discovery.nodes().into_iter().map(|(id, _)| id));
+            if let Some(report) = self.health.borrow_mut().poll(io, &image, peers) {
+                voters.iter().for_each(|voter| peers.send(*voter, Message::Health(report.clone())));
+            }
             for voter in voters.into_iter().filter(|_| !is_stuck) {
                 let echo = self.nonces.borrow().get(&voter).copied();
                 let (is_ready, is_stopping) = (self.is_ready.get(), self.is_stopping.get());

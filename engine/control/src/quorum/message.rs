@@ -16,6 +16,8 @@ use super::voter::RaftMessage;
 use crate::controller::brokers::Registration;
 use crate::controller::operations::load::LoadReport;
 use crate::controller::sessions::Heartbeat;
+use crate::controller::slow_brokers::Verdict;
+use crate::controller::slow_brokers::report::HealthReport;
 use crate::controller::{ControllerReply, ControllerRequest};
 
 /// A quorum message. Except for `Hello` and `Welcome`, messages from another cluster are ignored.
@@ -61,6 +63,10 @@ pub(super) enum Message {
     RequestLoad(u64),
     /// A broker's load report, with the number of the request.
     Load(u64, LoadReport),
+    /// A node's measurements, sent to each voter about once a second.
+    Health(HealthReport),
+    /// The active controller's answer to [`Message::Health`].
+    Verdict(Verdict),
 }
 variants!(Message {
     1 => Hello(hello),
@@ -77,6 +83,10 @@ variants!(Message {
     12 => Voters(offset, addresses),
     13 => RequestLoad(number),
     14 => Load(number, report),
+    #[since(V2)]
+    15 => Health(report),
+    #[since(V2)]
+    16 => Verdict(verdict),
 });
 
 impl Message {
@@ -119,6 +129,8 @@ impl PeerMessage for Message {
             | Message::ControllerHeartbeat(_)
             | Message::NotRegistered(_)
             | Message::RequestLoad(_)
+            | Message::Health(_)
+            | Message::Verdict(_)
             | Message::Voters(..) => TrafficClass::Control,
         }
     }

@@ -22,12 +22,14 @@ use engine_metadata::metadata::MetadataImage;
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Class, Instant, Io};
 use engine_runtime::link::field::{Decoder, Encoder, Field};
+use engine_runtime::stats::health::NEGLIGIBLE_DELAY;
 use futures_lite::future::or;
 use raft::eraftpb::{ConfChange, ConfChangeType, Entry, Message, MessageType};
 use raft::{Config, INVALID_ID, RawNode, SnapshotStatus, StateRole, Storage};
 use wire::protocol::Uuid;
 
 use super::active::QuorumController;
+use super::resignation::{Resignation, Uncommitted};
 use super::storage::raft_log::{RaftEntry, RaftLog, RaftLogRecord, raft_id};
 
 const TICK: Duration = Duration::from_millis(50);
@@ -143,10 +145,11 @@ pub(super) struct Voter {
     /// Times at which to start a Raft election without waiting for the election timeout, because the leader is known to
     /// be dead. Sorted with the earliest last.
     campaigns: Vec<Instant>,
+    resignation: Resignation,
 }
 
 /// Detects that this thread was paused for longer than the maximum election timeout. After such a pause, a Raft leader
-/// must assume that it was replaced.
+/// must assume that it was replaced. Shorter pauses count for the health report.
 ///
 /// Waiting for a slow disk does not count as a pause. The thread keeps receiving messages meanwhile, and the other
 /// voters' disks may be just as slow.
@@ -167,14 +170,18 @@ impl PauseDetector {
         let task_io = io.clone();
         let weak = Rc::downgrade(self);
         io.spawn(Class::Foreground, async move {
-            while weak.upgrade().inspect(|it| it.observe(task_io.now())).is_some() {
-                or(ticked.notified_since(ticked.generation()), task_io.sleep(TICK * HEARTBEAT_TICKS as u32)).await;
+            while weak.upgrade().inspect(|it| it.observe(&task_io, task_io.now())).is_some() {
+                or(ticked.notified_since(ticked.generation()), task_io.sleep(TICK * 3 / 2)).await;
             }
         });
     }
 
-    fn observe(&self, now: Instant) {
-        if now.since(self.last.replace(now)) > TICK * 2 * ELECTION_TICKS as u32 {
+    fn observe(&self, io: &Io, now: Instant) {
+        let gap = now.since(self.last.replace(now));
+        if gap > TICK + NEGLIGIBLE_DELAY {
+            io.stats().replication.paused_ns.add((gap - TICK / 2).as_nanos() as u64);
+        }
+        if gap > TICK * 2 * ELECTION_TICKS as u32 {
             self.was_paused.set(true);
         }
     }
@@ -227,6 +234,7 @@ impl Voter {
             pause_detector,
             election_ticks: ELECTION_TICKS,
             campaigns: Vec::new(),
+            resignation: Resignation::default(),
         }
     }
 
@@ -317,7 +325,7 @@ impl Voter {
         }
         // Step down after a long pause: the others have held an election, and stale responses buffered in sockets would
         // look like a current majority.
-        self.pause_detector.observe(now);
+        self.pause_detector.observe(&self.io, now);
         if self.pause_detector.was_paused.take() && self.voters.len() > 1 && self.node.raft.state == StateRole::Leader {
             self.node.raft.become_follower(self.node.raft.term, INVALID_ID);
         }
@@ -330,6 +338,34 @@ impl Voter {
             self.node.tick();
             self.pause_detector.ticked.notify();
         }
+    }
+
+    /// Resigns the leadership if appends no longer reach the other voters, or if this node `is_degraded` and the others
+    /// can do without it. `failed_connections` counts the failures of the connections for appends.
+    pub(super) fn resign_if_unfit(&mut self, is_degraded: bool, failed_connections: u64, lease: Duration) {
+        let now = self.io.now();
+        let raft = &mut self.node.raft;
+        self.resignation.is_degraded = is_degraded;
+        if raft.leader_id != INVALID_ID {
+            self.resignation.on_leader_seen(now);
+        }
+        let may_resign = raft.state == StateRole::Leader && self.voters.len() > 1;
+        let state = Uncommitted { commit_index: raft.raft_log.committed, failed_connections };
+        let state = (may_resign && raft.raft_log.last_index() > state.commit_index).then_some(state);
+        let responds = |id: &&u64| self.last_response.get(id).is_some_and(|at| now.since(*at) < lease);
+        let has_successors = || 2 * self.voters.iter().filter(responds).count() > self.voters.len();
+        if self.resignation.is_stuck(now, state, 2 * lease) {
+            tracing::warn!(
+                "the other voters receive this controller's heartbeats, but not its metadata changes, so it resigns; \
+                 check the MTU and the packet loss between the nodes"
+            );
+        } else if may_resign && self.resignation.is_due_to_degradation(now) && has_successors() {
+            tracing::warn!("this node resigns as the active controller, because its broker is degraded");
+        } else {
+            return;
+        }
+        raft.become_follower(raft.term, INVALID_ID);
+        self.resignation.on_resigned(now);
     }
 
     /// Returns when [`Voter::tick`] next has work to do.
@@ -463,7 +499,9 @@ impl Voter {
     pub(super) async fn advance(&mut self, send: impl Fn(i32, Message, u64)) -> io::Result<Vec<Entry>> {
         let (nodes, peer_progress) = (&self.nodes, &self.peer_progress);
         let mut behind = Vec::new();
-        let mut send = |messages: Vec<Message>| {
+        let may_campaign = self.resignation.may_campaign(self.io.now());
+        let mut send = |mut messages: Vec<Message>| {
+            messages.retain(|message| may_campaign || message.get_msg_type() != MessageType::MsgRequestPreVote);
             for mut message in messages {
                 if message.has_snapshot() {
                     message.index = message.take_snapshot().get_metadata().index;

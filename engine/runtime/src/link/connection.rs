@@ -66,6 +66,8 @@ pub enum Channel {
     Admin,
     /// Kafka requests that a node sends for a caller of its HTTP API. No frames follow the handshake.
     Gateway,
+    /// Probes of the network, which the acceptor echoes.
+    Probe,
 }
 variants!(Channel {
     1 => Metadata,
@@ -73,6 +75,8 @@ variants!(Channel {
     3 => MetadataLog,
     4 => Admin,
     5 => Gateway,
+    #[since(V2)]
+    6 => Probe,
 });
 
 /// A class of metadata quorum messages. Each has its own connection and queues, so that no message waits behind one of
@@ -86,17 +90,20 @@ pub enum TrafficClass {
     Log,
     /// Requests and replies of any size, mostly on behalf of clients.
     Admin,
+    /// No message has this class. It is that of a [`ProbeConnection`](super::probe::ProbeConnection).
+    Probe,
 }
 
 impl TrafficClass {
     /// The number of classes. `class as usize` is below it.
-    pub const COUNT: usize = 3;
+    pub const COUNT: usize = 4;
 
     pub(super) fn channel(self) -> Channel {
         match self {
             TrafficClass::Control => Channel::Metadata,
             TrafficClass::Log => Channel::MetadataLog,
             TrafficClass::Admin => Channel::Admin,
+            TrafficClass::Probe => Channel::Probe,
         }
     }
 }

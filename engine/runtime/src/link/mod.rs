@@ -13,6 +13,7 @@ pub mod golden;
 #[cfg(feature = "sim")]
 mod json_samples;
 pub mod peers;
+pub mod probe;
 pub mod reader;
 #[cfg(feature = "sim")]
 pub mod samples;

@@ -26,6 +26,7 @@ use super::connection::{
 use super::eviction::select_eviction_victim;
 use super::field::Field;
 use super::frame::{FrameError, Sender};
+use super::probe::{self, ProbeConnection};
 use super::reader::FrameReader;
 use super::trust::Trust;
 use crate::io::local::Notify;
@@ -96,6 +97,7 @@ pub struct Peers<M> {
     deliver: Box<dyn Fn(Event<M>)>,
     /// The end of the [`HANDSHAKE_GRACE`] after the latest handshake of a member.
     grace_until: Cell<Instant>,
+    log_failures: Cell<u64>,
     next_warning: Cell<Instant>,
     /// Like `next_warning`, for peers that are not nodes. A client that keeps retrying must not hide other warnings.
     next_client_warning: Cell<Instant>,
@@ -147,6 +149,7 @@ impl<M: PeerMessage> Peers<M> {
             accepted,
             deliver: Box::new(deliver),
             grace_until: Cell::default(),
+            log_failures: Cell::new(0),
             next_warning,
             next_client_warning: Cell::default(),
             last_inbound_peer,
@@ -221,6 +224,23 @@ impl<M: PeerMessage> Peers<M> {
         let is_one_node = found.iter().all(|(peer, _)| peer.sender == found[0].0.sender);
         let own_address = |resolved: &SocketAddr| if is_one_node { address.to_owned() } else { resolved.to_string() };
         Ok(found.iter().map(|(peer, resolved)| (peer.sender, own_address(resolved))).collect())
+    }
+
+    /// Opens a connection for probes to node `id`. Both nodes must support version 2, which need not be finalized.
+    ///
+    /// # Errors
+    /// If the node cannot be reached at `address`.
+    pub async fn open_probe(&self, id: i32, address: &str) -> io::Result<ProbeConnection> {
+        let mut own = self.greeting();
+        own.offer.min = own.offer.min.max(Version::V2);
+        let preamble = Preamble { to: id, channel: Channel::Probe };
+        let (stream, peer) = connection::open(&self.io, &self.trust, address, own, preamble).await?;
+        Ok(ProbeConnection { stream, own: own.sender, version: own.negotiate(&peer)? })
+    }
+
+    /// Returns how many outbound connections of [`TrafficClass::Log`] have failed so far.
+    pub fn log_failures(&self) -> u64 {
+        self.log_failures.get()
     }
 
     /// Replaces the address book. A connection is maintained to every listed node other than this one.
@@ -355,6 +375,7 @@ impl<M: PeerMessage> Peers<M> {
         let read = self.read(&stream.0, |from| from.node_id == id && is_wanted());
         let ended = or(outbox.write_to(&self.io, &stream.0, || self.greeting()), read).await;
         peer.outboxes[class as usize].take();
+        self.log_failures.update(|count| count + u64::from(class == TrafficClass::Log));
         tracing::debug!(peer = id, ?class, ?ended, "outbound connection to another node closed");
     }
 
@@ -486,6 +507,7 @@ impl<M: PeerMessage> Peers<M> {
             Channel::Metadata => TrafficClass::Control,
             Channel::MetadataLog => TrafficClass::Log,
             Channel::Admin => TrafficClass::Admin,
+            Channel::Probe => TrafficClass::Probe,
         };
         accepted.class.set(class);
         accepted.outbox.set_version(version);
@@ -502,7 +524,10 @@ impl<M: PeerMessage> Peers<M> {
             record_sender(sender);
         }
         let is_allowed = |from| (class == TrafficClass::Control || from == sender) && record_sender(from);
-        let ended = or(accepted.outbox.write_to(io, stream, || self.greeting()), self.read(stream, is_allowed)).await;
+        let ended = match class {
+            TrafficClass::Probe => probe::echo(io, stream, self.identity(), version).await,
+            _ => or(accepted.outbox.write_to(io, stream, || self.greeting()), self.read(stream, is_allowed)).await,
+        };
         Err(ended.expect_err(
             "an inter-node connection's read or write loop returned Ok, but must run until the connection fails",
         ))
@@ -536,7 +561,7 @@ impl<M: PeerMessage> Peers<M> {
                     "rejected a connection for {channel:?} because one of the two nodes has not joined a cluster yet"
                 )));
             }
-            Channel::Shards(_) | Channel::MetadataLog | Channel::Admin | Channel::Gateway => {}
+            Channel::Shards(_) | Channel::MetadataLog | Channel::Admin | Channel::Gateway | Channel::Probe => {}
         }
         stream.write(vec![self.greeting().keep_alive()]).await?;
         Ok((from, channel, version?))

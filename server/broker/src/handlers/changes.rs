@@ -201,6 +201,8 @@ fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
         | R::AlterPartitions(_)
         | R::RebalanceLeaders
         | R::RestoreLeaders(_)
+        | R::SetCondition { .. }
+        | R::RelieveLeaders(_)
         | R::RestoreVote(..)
         | R::ChangeRemote(_)
         | R::ChangeMirror(..)

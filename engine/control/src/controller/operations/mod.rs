@@ -81,7 +81,7 @@ fn target_of(state: &PartitionState) -> Vec<i32> {
 }
 
 /// Returns true if `broker` may become the leader while the partition has one: it is in the ISR, and is neither fenced
-/// nor drained.
+/// nor demoted.
 pub(super) fn can_take_over(image: &MetadataImage, state: &PartitionState, broker: i32) -> bool {
-    state.isr.contains(&broker) && !image.is_fenced(broker) && !image.operations.is_drained(broker)
+    state.isr.contains(&broker) && !image.is_fenced(broker) && !image.is_demoted(broker)
 }

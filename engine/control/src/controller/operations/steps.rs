@@ -19,9 +19,9 @@ use engine_runtime::ids::PartitionId;
 use wire::protocol::ApiError;
 
 use super::checks::{self, invalid};
-use super::{MAX_MOVES, can_take_over, target_of};
+use super::{MAX_MOVES, can_relieve, can_take_over, target_of};
 use crate::controller::brokers::{PARTITIONS_PER_COST, change_partitions};
-use crate::controller::partition_change::PartitionChange;
+use crate::controller::partition_change::{PartitionChange, has_pending_removal};
 use crate::controller::{Context, voters};
 
 /// The maximum number of leaderships that one step takes from drained nodes.
@@ -135,7 +135,7 @@ pub(in crate::controller) async fn apply(context: &mut Context<'_>, step: &Step)
             context.records.push(MetadataRecord::OperationProgress { id, progress });
         }
         Step::Advance { id, start, revert, queued } => advance(context, running(image, *id)?, start, revert, *queued),
-        Step::MoveLeaders => move_leaders(context).await,
+        Step::MoveLeaders => move_leaders(context, &BTreeSet::new()).await,
         Step::AddVoter(id, successor, voter) => {
             let (operation, node) = decommission(image, *id)?;
             if image.voters.keys().filter(|voter| **voter != node).count() < operation.definition.voters as usize {
@@ -294,8 +294,12 @@ fn begin(context: &mut Context<'_>, planned: &Move) -> Option<Begun> {
     Some(if is_copying { Begun::Copying } else { Begun::Complete })
 }
 
-/// Gives each partition that a drained node leads to the in-sync replica with the fewest leaderships.
-async fn move_leaders(context: &mut Context<'_>) {
+/// Gives each partition that a demoted node leads to the in-sync replica with the fewest leaderships. A drained node
+/// hands over to a degraded one if it must.
+///
+/// The brokers in `cut_off` hand over too. They may have removed their healthy followers, so their successor can also
+/// come from the ELR (replication R27).
+pub(in crate::controller) async fn move_leaders(context: &mut Context<'_>, cut_off: &BTreeSet<i32>) {
     let (image, mut leaders) = (context.image, BTreeMap::<i32, usize>::new());
     for topic in image.topics.values() {
         context.yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
@@ -303,16 +307,24 @@ async fn move_leaders(context: &mut Context<'_>) {
     }
     let mut left = MAX_LEADER_CHANGES;
     let changes = change_partitions(context, image, image.topics.values(), |_, state, change| {
-        if !image.operations.is_drained(state.leader) {
+        let is_cut_off = cut_off.contains(&state.leader);
+        if !image.is_demoted(state.leader) && !is_cut_off {
             return None;
         }
-        let candidates = state.replicas.iter().copied().filter(|replica| can_take_over(image, state, *replica));
+        let others = || state.replicas.iter().copied().filter(|replica| !cut_off.contains(replica));
+        let is_candidate = |replica: &i32| match image.operations.is_drained(state.leader) {
+            true => can_relieve(image, state, *replica),
+            false => can_take_over(image, state, *replica),
+        };
         // The periodic election of preferred leaders would move any other choice again.
-        let successor =
-            candidates.min_by_key(|it| (*it != state.replicas[0], leaders.get(it).copied().unwrap_or(0)))?;
+        let rank = |it: &i32| (image.is_demoted(*it), *it != state.replicas[0], leaders.get(it).copied().unwrap_or(0));
+        let from_isr = others().filter(is_candidate).min_by_key(rank);
+        let may_use_elr = is_cut_off && !image.is_fenced(state.leader) && !has_pending_removal(image, state);
+        let is_eligible = |it: &i32| state.elr.contains(it) && !image.is_fenced(*it) && !image.is_demoted(*it);
+        let successor = from_isr.or_else(|| others().find(is_eligible).filter(|_| may_use_elr))?;
         left = left.checked_sub(1)?;
         *leaders.entry(successor).or_default() += 1;
-        Some(change().with_leader(successor))
+        Some(if from_isr.is_some() { change() } else { change().with_isr(vec![successor]) }.with_leader(successor))
     });
     let changes = changes.await;
     context.records.extend(changes);

@@ -32,6 +32,9 @@ pub(super) async fn reason_to_pause(view: &View<'_>) -> Option<String> {
     if let Some(node) = view.down_nodes().first() {
         return Some(format!("Node {node} is down."));
     }
+    if let Some(node) = view.degraded_nodes().first() {
+        return Some(format!("Node {node} is degraded."));
+    }
     if let Some(operation) = view.image.operations.running().find(|operation| operation.definition.cause.is_none()) {
         return Some(format!("The {} is running.", operation.definition.goal));
     }

@@ -69,10 +69,21 @@ impl<'a> View<'a> {
         self.image.brokers.keys().copied().filter(|id| self.image.is_fenced(*id)).collect()
     }
 
+    /// Returns the brokers that the controller or an operator has degraded.
+    fn degraded_nodes(&self) -> BTreeSet<i32> {
+        self.image.conditions.keys().copied().filter(|id| self.image.is_degraded(*id)).collect()
+    }
+
     /// Returns `requested`, or else the cluster's default throttle.
     pub(crate) fn throttle(&self, requested: Option<u64>) -> u64 {
         requested.unwrap_or_else(|| self.image.broker_values(self.settings).number("balancer.throttled.rate") as u64)
     }
+}
+
+/// Returns true if `broker` may take a leadership from a drained node: it is in the ISR, and is neither fenced nor
+/// drained. A degraded broker qualifies, because the drain would otherwise never end.
+pub(super) fn can_relieve(image: &MetadataImage, state: &PartitionState, broker: i32) -> bool {
+    state.isr.contains(&broker) && !image.is_fenced(broker) && !image.operations.is_drained(broker)
 }
 
 /// Returns the replicas that a partition has once its reassignment, if any, is complete.

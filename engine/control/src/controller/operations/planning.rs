@@ -14,7 +14,7 @@ use wire::protocol::{ApiError, ErrorCode};
 
 use super::api::{BalanceReport, MAX_LISTED_MOVES, NodeChange, NodeLoad, PartitionMove, Plan};
 use super::steps::Move;
-use super::{View, automatic, can_take_over, checks, target_of};
+use super::{View, automatic, can_relieve, can_take_over, checks, target_of};
 use crate::controller::balancer::{self, BrokerState, Options, Refusal, Skew, SkewKind};
 use crate::controller::placement::min_replication_factor;
 
@@ -66,7 +66,7 @@ pub(super) struct Leaderships {
 impl Leaderships {
     pub(super) fn add(&mut self, image: &MetadataImage, id: PartitionId, state: &PartitionState) {
         let others = || state.replicas.iter().filter(|it| **it != state.leader && !image.operations.is_drained(**it));
-        if others().any(|other| can_take_over(image, state, *other)) {
+        if others().any(|other| can_relieve(image, state, *other)) {
             self.movable += 1;
         } else if others().next().is_some() {
             self.blocked = (self.blocked.0 + 1, self.blocked.1.or(Some(id)));
@@ -77,13 +77,14 @@ impl Leaderships {
 }
 
 /// Returns the broker that should get the vote of `node`: one that is alive, and preferably in a rack with few voters.
+/// A degraded broker comes last.
 pub(super) fn vote_successor(image: &MetadataImage, node: i32) -> Option<i32> {
     let voters_in = |rack: &Option<String>| {
         let voters = image.voters.keys().filter(|voter| **voter != node).filter_map(|voter| image.brokers.get(voter));
         voters.filter(|voter| voter.rack == *rack).count()
     };
     let alive = vote_candidates(image, node).filter(|id| !image.is_fenced(*id));
-    alive.min_by_key(|id| voters_in(&image.brokers[id].rack))
+    alive.min_by_key(|id| (image.is_degraded(*id), voters_in(&image.brokers[id].rack)))
 }
 
 /// Returns the brokers that could get the vote of `node` if they are alive.
@@ -214,6 +215,7 @@ impl View<'_> {
             let others = others.filter(|it| !self.image.operations.is_drained(*it));
             let rank = |it: &i32| {
                 (
+                    !can_relieve(self.image, state, *it),
                     !can_take_over(self.image, state, *it),
                     *it != state.replicas[0],
                     leaders.get(it).copied().unwrap_or(0),
@@ -396,6 +398,12 @@ impl View<'_> {
         }
         let down = self.down_nodes().into_iter().filter(|id| goal.moves_data() && Some(*id) != goal.node());
         warnings.extend(down.map(|id| format!("Node {id} is down and gets no replicas.")));
+        let effect = match goal.moves_data() {
+            true => "Copies to it can be slow, and it gets its leaderships only when that state ends.",
+            false => "It rejoins the ISRs that need it during the drain, which can delay their producers.",
+        };
+        let degraded = self.degraded_nodes().into_iter().filter(|id| Some(*id) != goal.node());
+        warnings.extend(degraded.map(|id| format!("Node {id} is degraded. {effect}")));
         warnings
     }
 

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine_metadata::metadata::brokers::FenceReason;
+use engine_metadata::metadata::degraded::{BrokerCondition, SlowCause};
 use engine_metadata::metadata::operations::{Goal, MAX_FINISHED, OperationState, Work};
 use engine_metadata::metadata::partitions::IsrChange;
 use engine_runtime::ids::PartitionId;
@@ -201,6 +202,10 @@ impl Fixture {
         self.image().operations.moving_data().map(|operation| operation.id)
     }
 
+    fn degrade(&mut self, id: i32) {
+        self.apply(MetadataRecord::BrokerCondition { id, condition: Some(BrokerCondition::Slow(SlowCause::Disk)) });
+    }
+
     fn set_automatic(&mut self, value: &str) {
         self.cluster.alter(broker(""), &[("auto.balancer.enable", SET, Some(value))]).unwrap();
     }
@@ -249,6 +254,39 @@ fn a_drain_waits_for_an_in_sync_replica_and_keeps_sole_replicas() {
     it.cluster.handle(ControllerRequest::UnfenceBrokers([2].into()));
     assert!(it.finish(id).reason.unwrap().contains("still leads 1 partition"));
     assert_refused(it.preview(Goal::Drain { node: 2 }), ErrorCode::InvalidRequest, "undrain");
+}
+
+#[test]
+fn a_drain_ends_although_the_only_other_replica_is_degraded() {
+    let mut it = Fixture::new(2, 2, 2);
+    it.degrade(2);
+    let warnings = it.preview(Goal::Drain { node: 1 }).unwrap().warnings.concat();
+    assert!(warnings.contains("Node 2 is degraded") && !warnings.contains("The drain waits"), "{warnings}");
+    let id = it.start(Goal::Drain { node: 1 });
+    assert_eq!((it.finish(id).state, it.led_by(2)), (OperationState::Done, 2));
+}
+
+#[test]
+fn operations_end_although_a_preferred_leader_is_degraded() {
+    for goal in [Goal::Rebalance, Goal::Decommission { node: 1 }] {
+        let mut it = Fixture::new(3, 12, 3);
+        it.add_broker(4);
+        it.degrade(4);
+        let id = it.start(goal);
+        assert_eq!((it.finish(id).state, it.led_by(4)), (OperationState::Done, 0));
+        assert!(it.replicas_on(4) > 0);
+    }
+}
+
+#[test]
+fn the_automatic_balancer_pauses_while_a_broker_is_degraded() {
+    let mut it = Fixture::new(3, 12, 3);
+    it.add_broker(4);
+    it.set_automatic("true");
+    it.degrade(2);
+    assert_eq!((0..5).find_map(|_| it.check_balance()), None);
+    it.apply(MetadataRecord::BrokerCondition { id: 2, condition: None });
+    assert!((0..5).any(|_| it.check_balance().is_some()));
 }
 
 #[test]

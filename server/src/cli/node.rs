@@ -28,6 +28,10 @@ pub enum NodeCommand {
         /// Return as soon as the operation has started
         #[arg(long)]
         detach: bool,
+        /// Also leave every ISR that keeps min.insync.replicas and two members, so that producers do not wait for this
+        /// node. Those partitions have one copy fewer until you undrain it. Needs corelog.version 2
+        #[arg(long)]
+        leave_isr: bool,
         /// How to confirm the plan.
         #[command(flatten)]
         confirm: ConfirmArgs,
@@ -75,8 +79,8 @@ pub enum NodeCommand {
 pub(super) fn run(Family { command, client }: Family<NodeCommand>) -> Outcome {
     match command {
         NodeCommand::OkToStop(args) => explain::ok_to_stop(&client, args),
-        NodeCommand::Drain { id, detach, confirm } => {
-            operations::run(&client, &Goal::Drain { node: id }, MoveArgs { throttle: None, detach }, confirm)
+        NodeCommand::Drain { id, detach, leave_isr, confirm } => {
+            operations::run(&client, &Goal::Drain { node: id }, MoveArgs { throttle: None, detach, leave_isr }, confirm)
         }
         NodeCommand::Undrain { id, dry_run } => undrain(&client, id, dry_run),
         NodeCommand::Decommission { id, moves, confirm } => {

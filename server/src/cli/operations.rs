@@ -39,6 +39,9 @@ pub struct MoveArgs {
     /// Return as soon as the operation has started
     #[arg(long, help_heading = None::<&str>)]
     pub(super) detach: bool,
+    /// True for `node drain --leave-isr`.
+    #[arg(skip)]
+    pub(super) leave_isr: bool,
 }
 
 /// Options of `corelog cluster moves`.
@@ -104,6 +107,14 @@ fn perform(
         (plan, _) => (plan?, true),
     };
     let mut report = Report { dry_run: confirm.dry_run, plan, operation: None, summary: String::new() };
+    let leaving_isr = goal.node().filter(|_| args.leave_isr);
+    if let Some(node) = leaving_isr {
+        admin.check_leave_isr()?;
+        report.plan.warnings.push(format!(
+            "Node {node} leaves every ISR that keeps its minimum size and two members. Those partitions have one copy \
+             fewer until you undrain the node."
+        ));
+    }
     let plan = &report.plan;
     if goal.node().is_none() && plan.move_count + plan.leader_changes == 0 && plan.running.is_none() {
         report.summary = match goal {
@@ -122,6 +133,9 @@ fn perform(
         report.summary = DRY_RUN.to_owned();
     } else if is_managed {
         let mut operation = admin.start_operation(goal, args.throttle)?.operation;
+        if let Some(node) = leaving_isr {
+            admin.leave_isr(node).map_err(|error| error.and("The drain itself has started"))?;
+        }
         if !args.detach {
             operation = follow(admin, operation)?;
         }

@@ -300,6 +300,12 @@ impl<'a> Driver<'a> {
                 self.submit(Step::SetThrottle(id, throttle)).await?;
                 Ok(to_json(&self.status(id).await?))
             }
+            OperationsRequest::LeaveIsr { node } => {
+                // A deposed controller forwards its steps, and a link of level 1 cannot carry this one.
+                checks::check_leave_isr(&image, node)?;
+                self.submit(Step::LeaveIsr(node)).await?;
+                Ok(to_json(&()))
+            }
             OperationsRequest::Undrain { node } => {
                 self.submit(Step::Undrain(node, view.now_ms)).await?;
                 Ok(to_json(&(image.operations.is_drained(node) || image.operations.is_decommissioned(node))))

@@ -30,6 +30,8 @@ variants!(Step {
     6 => End { id, state, outcome, now_ms },
     7 => SetThrottle(id, throttle),
     8 => Undrain(node, now_ms),
+    #[since(V2)]
+    9 => LeaveIsr(node),
 });
 fields!(Move { id, from, to, bytes });
 fields!(LoadReport {

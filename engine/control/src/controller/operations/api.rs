@@ -13,6 +13,9 @@ pub const MAX_LISTED_MOVES: usize = 1_000;
 pub const MAX_TOPICS: usize = 1_000;
 /// The maximum size of a request's JSON.
 pub const MAX_REQUEST_BYTES: usize = 512 << 10;
+/// The reason why [`OperationsRequest::LeaveIsr`] fails at level 1.
+pub const LEAVE_ISR_NEEDS_UPGRADE: &str =
+    "--leave-isr needs corelog.version 2. Run `corelog cluster upgrade`, or stop the node instead.";
 
 /// Encodes a request or a response.
 pub fn to_json(value: &impl Serialize) -> String {
@@ -59,6 +62,11 @@ pub enum OperationsRequest {
         /// The node id.
         node: i32,
     },
+    /// Takes a drained node out of every ISR that can spare it, until the drain ends: `null`. Needs level 2.
+    LeaveIsr {
+        /// The node id.
+        node: i32,
+    },
 }
 
 impl OperationsRequest {
@@ -72,6 +80,7 @@ impl OperationsRequest {
                 Some(format!("set the throttle of operation {id} to {throttle} bytes per second"))
             }
             OperationsRequest::Undrain { node } => Some(format!("undrain node {node}")),
+            OperationsRequest::LeaveIsr { node } => Some(format!("take node {node} out of its ISRs")),
         }
     }
 }

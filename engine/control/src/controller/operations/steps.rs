@@ -5,10 +5,12 @@
 //!
 //! Invariants: replicas change only through ordinary reassignments, which remove a replica only after the new ones are
 //! in sync. A move is reverted only if the partition does not depend on its new replicas.
+//! Only a drained node has [`BrokerCondition::LeavesIsr`]: the entry that ends the drain also ends the condition.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine_metadata::metadata::brokers::Voter;
+use engine_metadata::metadata::degraded::BrokerCondition;
 use engine_metadata::metadata::operations::can_revert;
 use engine_metadata::metadata::operations::{
     ActiveMove, Definition, Goal, NodeMode, Operation, OperationState, Progress, Work,
@@ -96,6 +98,8 @@ pub enum Step {
     SetThrottle(u64, u64),
     /// Ends the drain of a node, or lets a decommissioned node register again. The second field is the current time.
     Undrain(i32, i64),
+    /// Degrades a drained node until its drain ends. This step exists from level 2.
+    LeaveIsr(i32),
 }
 
 impl Step {
@@ -107,7 +111,7 @@ impl Step {
             | Step::RemoveVoter(id, _)
             | Step::End { id, .. }
             | Step::SetThrottle(id, _) => Some(*id),
-            Step::Start { .. } | Step::MoveLeaders | Step::Undrain(..) => None,
+            Step::Start { .. } | Step::MoveLeaders | Step::Undrain(..) | Step::LeaveIsr(_) => None,
         }
     }
 }
@@ -158,6 +162,11 @@ pub(in crate::controller) async fn apply(context: &mut Context<'_>, step: &Step)
             set_progress(context, operation, Progress { throttle: *throttle, ..operation.progress.clone() });
         }
         Step::Undrain(node, now_ms) => undrain(context, *node, *now_ms)?,
+        Step::LeaveIsr(node) => {
+            checks::check_leave_isr(image, *node)?;
+            let condition = Some(BrokerCondition::LeavesIsr);
+            context.records.push(MetadataRecord::BrokerCondition { id: *node, condition });
+        }
     }
     Ok(())
 }
@@ -364,6 +373,14 @@ async fn end(
             context.records.extend(is_registered.then_some(MetadataRecord::UnregisterBroker { id: *node }));
             context.records.push(MetadataRecord::NodeMode { id: *node, mode: Some(NodeMode::Decommissioned) });
         }
+        (_, Goal::Drain { node } | Goal::Decommission { node }) => {
+            let mut others = image.operations.running().filter(|other| other.id != operation.id);
+            let stays_drained = image.operations.modes.contains_key(node)
+                || others.any(|other| other.definition.goal.node() == Some(*node));
+            if !stays_drained {
+                readmit_to_isrs(context, *node);
+            }
+        }
         _ => {}
     }
     record_end(context, operation, state, outcome, now_ms);
@@ -405,6 +422,13 @@ fn record_end(
     set_progress(context, operation, Progress { state, outcome, ended_ms: now_ms, ..progress });
 }
 
+/// Ends the effect of [`Step::LeaveIsr`]. Any other condition of `node` stays.
+fn readmit_to_isrs(context: &mut Context<'_>, node: i32) {
+    if context.image.conditions.get(&node) == Some(&BrokerCondition::LeavesIsr) {
+        context.records.push(MetadataRecord::BrokerCondition { id: node, condition: None });
+    }
+}
+
 fn undrain(context: &mut Context<'_>, node: i32, now_ms: i64) -> Result<(), ApiError> {
     let image = context.image;
     if let Some(operation) = image.operations.running_with(&Goal::Decommission { node }) {
@@ -416,6 +440,7 @@ fn undrain(context: &mut Context<'_>, node: i32, now_ms: i64) -> Result<(), ApiE
     if image.operations.modes.contains_key(&node) {
         context.records.push(MetadataRecord::NodeMode { id: node, mode: None });
     }
+    readmit_to_isrs(context, node);
     if context.records.is_empty() && !image.brokers.contains_key(&node) {
         return Err(checks::unknown_node(image, node));
     }

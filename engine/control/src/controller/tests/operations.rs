@@ -290,6 +290,39 @@ fn the_automatic_balancer_pauses_while_a_broker_is_degraded() {
 }
 
 #[test]
+fn a_node_leaves_its_isrs_only_while_it_is_drained() {
+    let mut it = Fixture::new(4, 4, 3);
+    let drain = it.start(Goal::Drain { node: 1 });
+    it.step(Step::LeaveIsr(1)).unwrap();
+    let decommission = it.start(Goal::Decommission { node: 1 });
+    it.cancel(drain).unwrap();
+    assert!(it.image().is_degraded(1), "the decommission still drains the node");
+    it.cancel(decommission).unwrap();
+    assert_refused(it.step(Step::LeaveIsr(1)), ErrorCode::InvalidRequest, "not drained");
+    assert!(!it.image().is_degraded(1));
+
+    let drain = it.start(Goal::Drain { node: 1 });
+    it.step(Step::LeaveIsr(1)).unwrap();
+    it.finish(drain);
+    let repeated = it.start(Goal::Drain { node: 1 });
+    it.cancel(repeated).unwrap();
+    assert!(it.image().is_degraded(1), "the finished drain lasts");
+    it.step(Step::Undrain(1, 0)).unwrap();
+    assert!(!it.image().is_degraded(1));
+
+    it.degrade(1);
+    it.step(Step::Undrain(1, 0)).unwrap();
+    assert!(it.image().is_degraded(1), "an undrain leaves the controller's verdict alone");
+}
+
+#[test]
+fn leaving_the_isrs_needs_level_2() {
+    let reply = Cluster::new(&[]).handle(ControllerRequest::Operate(Step::LeaveIsr(1)));
+    let ControllerReply::Done(result) = reply else { panic!("expected a Done reply") };
+    assert_refused(result, ErrorCode::UnsupportedVersion, "cluster upgrade");
+}
+
+#[test]
 fn a_drained_node_gets_no_new_replicas() {
     let mut it = Fixture::new(3, 1, 1);
     let node = (1..=3).find(|id| it.replicas_on(*id) == 0).unwrap();

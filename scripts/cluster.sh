@@ -67,6 +67,7 @@ wait_for() {
         sleep 0.05
     done
     tail -5 "$dir/$1/log" >&2
+    curl --silent --max-time 2 --noproxy '*' "http://127.0.0.1:$(port "$1" 2)/ready${2:-}" >&2 || true
     die "node $1 did not become ready"
 }
 

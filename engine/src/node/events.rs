@@ -15,6 +15,7 @@ use engine_metadata::metadata::features::{self, CORELOG_VERSION};
 use engine_metadata::metadata::image::Topic;
 use engine_metadata::metadata::operations::{Goal, Operation, OperationState, Progress};
 use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
+use engine_metadata::metadata::slow_nodes::{SlowNode, Treatment};
 use engine_metadata::metadata::{MetadataDelta, MetadataImage};
 use engine_runtime::io::{Io, YieldBudget};
 use engine_runtime::stats::events::ClusterEvent;
@@ -44,6 +45,8 @@ pub(super) struct EventLog {
     io: Io,
     /// The changes since the last summary.
     partitions: RefCell<PartitionChanges>,
+    /// The slow and degraded brokers that have been logged.
+    slow_nodes: RefCell<Vec<SlowNode>>,
 }
 
 /// A count of topics or partitions, with the names of the first few.
@@ -76,6 +79,7 @@ impl Names {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum IsrEvent {
     LeftFenced,
+    LeftDegraded,
     LeftLagging,
     Joined,
 }
@@ -103,7 +107,7 @@ struct TopicChanges {
 
 impl EventLog {
     pub(super) fn new(io: &Io) -> EventLog {
-        EventLog { io: io.clone(), partitions: RefCell::default() }
+        EventLog { io: io.clone(), partitions: RefCell::default(), slow_nodes: RefCell::default() }
     }
 
     /// Logs or counts the changes from `before` to `after`, which `delta` lists.
@@ -153,6 +157,22 @@ impl EventLog {
         }
     }
 
+    /// Logs the brokers that were named, were degraded or have recovered since the last call.
+    pub(super) fn log_slow_nodes(&self, image: &MetadataImage, nodes: Vec<SlowNode>) {
+        let before = self.slow_nodes.take();
+        for old in before.iter().filter(|old| !image.is_fenced(old.id)) {
+            if let Some(text) = describe_recovery(old, nodes.iter().find(|new| new.id == old.id)) {
+                event!(self.io, INFO, [], "{text}");
+            }
+        }
+        for new in &nodes {
+            if let Some(text) = describe_slowness(before.iter().find(|old| old.id == new.id), new) {
+                event!(self.io, WARN, [], "{text}");
+            }
+        }
+        self.slow_nodes.replace(nodes);
+    }
+
     /// Logs one line for all changes of leaders and ISRs since the last call, with the cluster's resulting `totals`.
     pub(super) fn log_partition_changes(&self, totals: ClusterTotals) {
         let PartitionChanges { elected, leaderless, isr } = self.partitions.take();
@@ -163,6 +183,9 @@ impl EventLog {
             let names = names.phrase("partition")?;
             Some(match event {
                 IsrEvent::LeftFenced => format!("broker {id} left the ISR of {names} because it was fenced"),
+                IsrEvent::LeftDegraded => {
+                    format!("broker {id} left the ISR of {names} because it is degraded, which leaves one copy fewer")
+                }
                 IsrEvent::LeftLagging => format!("broker {id} left the ISR of {names} because it lagged"),
                 IsrEvent::Joined => format!("broker {id} joined the ISR of {names}"),
             })
@@ -197,7 +220,11 @@ impl PartitionChanges {
         }
         // The log of reassignments covers the replicas that were removed.
         for &id in old.isr.iter().filter(|id| !new.isr.contains(id) && new.replicas.contains(id)) {
-            let event = if image.is_fenced(id) { IsrEvent::LeftFenced } else { IsrEvent::LeftLagging };
+            let event = match () {
+                () if image.is_fenced(id) => IsrEvent::LeftFenced,
+                () if image.is_degraded(id) => IsrEvent::LeftDegraded,
+                () => IsrEvent::LeftLagging,
+            };
             self.isr.entry((event, id)).or_default().add(topic, name);
         }
         for &id in new.isr.iter().filter(|id| !old.isr.contains(id)) {
@@ -243,6 +270,33 @@ impl TopicChanges {
             );
         }
     }
+}
+
+/// Returns a warning if the cause or the treatment of a slow broker is new. New measurements alone are no event.
+fn describe_slowness(old: Option<&SlowNode>, new: &SlowNode) -> Option<String> {
+    // At a recovery, the metadata can change before the verdict.
+    let is_same_treatment = |old: &SlowNode| old.treatment == new.treatment || new.treatment == Treatment::Pending;
+    if old.is_some_and(|old| is_same_treatment(old) && (old.cause == new.cause || new.cause.is_none())) {
+        return None;
+    }
+    let id = new.id;
+    let state = new.cause.map_or("degraded".to_owned(), |cause| format!("slow ({})", cause.name()));
+    let mut clauses = new.evidence();
+    clauses.push(new.treatment.clause());
+    Some(format!("broker {id} is {state}: {}; see `corelog explain node {id}`", clauses.join("; ")))
+}
+
+/// Returns a message if a broker is no longer slow, or no longer degraded.
+fn describe_recovery(old: &SlowNode, new: Option<&SlowNode>) -> Option<String> {
+    let has_recovered = old.cause.is_some() && new.is_none_or(|new| new.cause.is_none());
+    let rejoins = old.treatment.is_degraded() && new.is_none_or(|new| !new.treatment.is_degraded());
+    let event = match (has_recovered, rejoins) {
+        (true, true) => "has recovered: it is no longer degraded, and rejoins its ISRs",
+        (true, false) => "has recovered: the controller no longer finds it slow",
+        (false, true) => "is no longer degraded, and rejoins its ISRs",
+        (false, false) => return None,
+    };
+    Some(format!("broker {} {event}", old.id))
 }
 
 async fn log_brokers(io: &Io, before: &MetadataImage, after: &MetadataImage, yield_budget: &YieldBudget) {
@@ -367,5 +421,26 @@ fn log_features(io: &Io, before: &MetadataImage, after: &MetadataImage) {
         if old != *level {
             event!(io, INFO, [], "the feature {name} changed from level {old} to level {level}");
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use engine_runtime::stats::health::SlowCause;
+
+    use super::*;
+
+    #[test]
+    fn each_change_of_a_slow_broker_is_logged_once() {
+        let node = |treatment| SlowNode { id: 2, cause: Some(SlowCause::Disk), verdict: None, treatment };
+        let named = node(Treatment::Pending);
+        let degraded = node(Treatment::Degraded);
+        assert!(describe_slowness(None, &named).unwrap().starts_with("broker 2 is slow (disk): it is not degraded"));
+        assert!(describe_slowness(Some(&named), &degraded).unwrap().contains("it is degraded"));
+        assert_eq!(describe_slowness(Some(&degraded), &degraded), None);
+        assert_eq!(describe_recovery(&degraded, Some(&degraded)), None);
+        assert_eq!(describe_slowness(Some(&degraded), &named), None);
+        assert!(describe_recovery(&degraded, Some(&named)).unwrap().starts_with("broker 2 is no longer degraded"));
+        assert!(describe_recovery(&named, None).unwrap().starts_with("broker 2 has recovered"));
     }
 }

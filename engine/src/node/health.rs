@@ -5,6 +5,7 @@
 //! - The node is in contact with the active controller, so its metadata is current.
 //! - Its broker is unfenced and is in the ISR of each of its partitions, except those that a reassignment is adding to
 //!   it or removing from it.
+//! - Its broker is neither degraded nor about to stop. Such a broker can leave an ISR at any moment.
 //! - If the node should vote in the controller quorum, it has its vote ([`super::vote`]).
 //!
 //! Invariant: a process reports that it is in sync only on the basis of metadata that includes its own registration.
@@ -15,6 +16,7 @@ use engine_control::controller::sessions::SessionTiming;
 use engine_control::quorum::member::Member;
 use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
+use engine_metadata::metadata::slow_nodes::SlowNode;
 use engine_runtime::io::YieldBudget;
 use engine_runtime::stats::ReplicationStats;
 
@@ -96,8 +98,13 @@ pub(super) async fn monitor(core: &Core, member: &Member, vote: &Vote<'_>, event
             partitions = PartitionHealth::scan(&image, config.node_id, &yield_budget).await;
             partitions.publish(&image, stats);
         }
-        events.log_partition_changes(partitions.cluster);
         let has_controller = member.last_controller_contact().is_some_and(|at| io.now().since(at) < lease);
+        // Without a controller, the verdict expires although no broker has recovered.
+        if has_controller {
+            events.log_slow_nodes(&image, SlowNode::all(&image, &config.settings, &stats.slow_brokers.get()));
+        }
+        events.log_partition_changes(partitions.cluster);
+        let is_in_isrs = partitions.out_of_sync == 0 && !image.conditions.contains_key(&config.node_id);
         let is_active = has_controller && !(config.is_broker() && image.is_fenced(config.node_id));
         let is_vote_missing = vote.is_missing();
         // Only a controller-only node becomes unready without an active controller. A broker keeps serving.
@@ -105,7 +112,7 @@ pub(super) async fn monitor(core: &Core, member: &Member, vote: &Vote<'_>, event
         stats.is_controller.set(member.is_active().into());
         stats.metadata_lag.set(member.lag());
         stats.is_vote_missing.set(is_vote_missing.into());
-        stats.is_in_sync.set((is_active && !is_vote_missing && partitions.out_of_sync == 0).into());
+        stats.is_in_sync.set((is_active && !is_vote_missing && is_in_isrs).into());
         io.sleep(UPDATE_INTERVAL).await;
     }
 }

@@ -16,6 +16,7 @@ use corelog_broker::broker::BrokerConfig;
 use corelog_broker::health::{is_live, is_ready};
 use corelog_broker::http_memory::Charge;
 use corelog_broker::metrics::{self, ProcFiles};
+use engine_metadata::metadata::degraded::BrokerCondition;
 use engine_runtime::io::{Instant, linux};
 use engine_runtime::stats::{CoreStats, Gauge, ReplicationStats};
 use tokio::sync::Mutex;
@@ -115,7 +116,8 @@ impl Monitoring {
                 ),
                 Some(wants_in_sync) => {
                     let is_checked = wants_in_sync && self.config.node.cluster.is_some();
-                    let problem = is_checked.then(|| sync_problem(&shared.core_stats())).flatten();
+                    let condition = || shared.image().conditions.get(&self.config.node.node_id).copied();
+                    let problem = is_checked.then(|| sync_problem(&shared.core_stats(), condition())).flatten();
                     probe(problem.is_none(), &problem.unwrap_or_default())
                 }
             },
@@ -163,7 +165,16 @@ fn wants_in_sync(query: &str) -> Option<bool> {
 }
 
 /// Returns the reason why it is not yet safe to stop another node of the cluster, or `None` if this node is in sync.
-fn sync_problem(cores: &[Arc<CoreStats>]) -> Option<String> {
+fn sync_problem(cores: &[Arc<CoreStats>], condition: Option<BrokerCondition>) -> Option<String> {
+    if let Some(condition) = condition {
+        return Some(match condition {
+            BrokerCondition::Slow(cause) => {
+                format!("this node is slow ({}) and degraded; run `corelog explain`", cause.name())
+            }
+            BrokerCondition::LeavesIsr => "this node is drained with --leave-isr; undrain it first".to_owned(),
+            BrokerCondition::Stopping => "this node is about to stop".to_owned(),
+        });
+    }
     let sum =
         |gauge: fn(&ReplicationStats) -> &Gauge| cores.iter().map(|core| gauge(&core.replication).get()).sum::<i64>();
     match sum(|stats| &stats.out_of_sync_replicas) {
@@ -173,5 +184,21 @@ fn sync_problem(cores: &[Arc<CoreStats>]) -> Option<String> {
         }
         0 => Some("this node is fenced or has no contact with the active controller".to_owned()),
         replicas => Some(format!("replicas that have not joined their ISR yet: {replicas}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use engine_metadata::metadata::degraded::SlowCause;
+
+    use super::*;
+
+    #[test]
+    fn a_degraded_node_is_not_in_sync_even_in_all_its_isrs() {
+        let cores = [Arc::new(CoreStats::default())];
+        cores[0].replication.is_in_sync.set(1);
+        assert_eq!(sync_problem(&cores, None), None);
+        assert!(sync_problem(&cores, Some(BrokerCondition::Slow(SlowCause::Disk))).unwrap().contains("slow (disk)"));
+        assert!(sync_problem(&cores, Some(BrokerCondition::LeavesIsr)).unwrap().contains("undrain"));
     }
 }

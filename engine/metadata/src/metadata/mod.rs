@@ -23,6 +23,7 @@ pub mod remote;
 pub mod scram;
 pub mod session_timing;
 pub mod slots;
+pub mod slow_nodes;
 pub mod tokens;
 
 use std::collections::BTreeMap;

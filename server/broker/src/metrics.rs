@@ -7,6 +7,7 @@ mod groups;
 mod mirrors;
 mod process;
 mod resources;
+mod slow_brokers;
 mod topics;
 
 use std::collections::BTreeMap;
@@ -100,6 +101,7 @@ fn render(cores: &[Arc<CoreStats>], node: &Node, process: &ProcessStats) -> Stri
     text.produce();
     text.journal();
     text.replication();
+    slow_brokers::render(&mut text, node);
     text.connections();
     text.limits();
     text.zero_copy();

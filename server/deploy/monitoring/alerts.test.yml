@@ -27,6 +27,33 @@ tests:
         exp_samples:
           - {labels: '{job="bad"}', value: 1}
 
+  - name: CorelogBrokerDegraded
+    interval: 1m
+    input_series:
+      - {series: 'corelog_broker_degraded{job="bad",instance="a",broker="2",cause="disk"}', values: '1x9'}
+      - {series: 'corelog_broker_degraded{job="bad",instance="b",broker="2",cause="disk"}', values: '0x9'}
+      - {series: 'corelog_broker_degraded{job="good",instance="a",broker="1",cause="disk"}', values: '0x9'}
+      - {series: 'corelog_broker_degraded{job="good",instance="a",broker="2",cause="operator"}', values: '1x9'}
+    promql_expr_test:
+      - expr: count by (job, broker, cause) (ALERTS{alertname="CorelogBrokerDegraded", alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{job="bad",broker="2",cause="disk"}', value: 1}
+
+  - name: CorelogBrokerSlow
+    interval: 1m
+    input_series:
+      - {series: 'corelog_broker_slow{job="bad",instance="a",broker="2",cause="network"}', values: '1x9'}
+      - {series: 'corelog_broker_degraded{job="bad",instance="b",broker="2",cause="network"}', values: '0x9'}
+      - {series: 'corelog_broker_slow{job="good",instance="a",broker="1",cause="disk"}', values: '0x9'}
+      - {series: 'corelog_broker_slow{job="good",instance="a",broker="2",cause="disk"}', values: '1x9'}
+      - {series: 'corelog_broker_degraded{job="good",instance="a",broker="2",cause="disk"}', values: '1x9'}
+    promql_expr_test:
+      - expr: count by (job, broker, cause) (ALERTS{alertname="CorelogBrokerSlow", alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{job="bad",broker="2",cause="network"}', value: 1}
+
   - name: CorelogNotReady
     interval: 1m
     input_series:

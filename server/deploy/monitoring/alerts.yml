@@ -23,6 +23,29 @@ groups:
             {{ $labels.job }} has {{ $value }} fenced brokers.
           runbook: runbook.md#corelogbrokerfenced
 
+      - alert: CorelogBrokerDegraded
+        expr: max by (job, broker, cause) (corelog_broker_degraded{cause!="operator"}) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Broker {{ $labels.broker }} of {{ $labels.job }} is slow ({{ $labels.cause }}) and degraded. The partitions
+            that can spare it have one copy fewer.
+          runbook: runbook.md#corelogbrokerdegraded
+
+      - alert: CorelogBrokerSlow
+        expr: |-
+          max by (job, broker, cause) (corelog_broker_slow) > 0 unless on (job, broker) corelog_broker_degraded > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: >-
+            Broker {{ $labels.broker }} of {{ $labels.job }} is slow ({{ $labels.cause }}) but not degraded, so
+            producers wait for it.
+          runbook: runbook.md#corelogbrokerslow
+
       - alert: CorelogNotReady
         expr: corelog_ready == 0
         for: 5m

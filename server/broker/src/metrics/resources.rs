@@ -130,6 +130,12 @@ fn io_schedulers(text: &mut Renderer<'_>) {
         let iops = cores.iter().map(|core| core.iops_limit.get()).max().unwrap_or(0);
         text.sample(name, &labels(&[("dir", &cores[0].dir.to_string_lossy())]), iops);
     }
+    let name = "corelog_io_overdue_seconds_total";
+    text.family(name, "counter", "Seconds in which a durable write to each disk had been in flight for over 50 ms.");
+    for cores in disks.values() {
+        let overdue_ns: u64 = cores.iter().map(|core| core.overdue_ns.get()).sum();
+        text.sample(name, &labels(&[("dir", &cores[0].dir.to_string_lossy())]), overdue_ns as f64 / 1e9);
+    }
     let families: [(_, _, WorkValueOf); 2] = [
         ("corelog_io_bytes_total", "Bytes that each class of background work has read, written or freed.", |work| {
             work.bytes.get() as f64

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use engine_metadata::metadata::slow_nodes::SlowNode;
+use engine_metadata::metadata::{MetadataImage, Settings};
 use engine_runtime::stats::limits::{Limit, LimitSummary};
 use engine_runtime::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, FullReason, Gauge, Histogram};
 
@@ -77,6 +79,12 @@ pub(crate) fn disk_reports(cores: &[Arc<CoreStats>]) -> Vec<DiskReport> {
         report.busy_us.push(disk.busy_ns.get() / 1_000);
     }
     reports.into_values().collect()
+}
+
+/// Returns the brokers of the cluster that are slow or degraded, as far as this node knows.
+pub(crate) fn slow_nodes(cores: &[Arc<CoreStats>], image: &MetadataImage, settings: &Settings) -> Vec<SlowNode> {
+    let verdicts = Vec::from_iter(cores.iter().flat_map(|core| core.replication.slow_brokers.get()));
+    SlowNode::all(image, settings, &verdicts)
 }
 
 /// Returns the problems of the storage of `cores`.

@@ -453,6 +453,14 @@ impl AdminClient {
         self.pool().addresses.insert(id, self.connections.connector.address_of(id, host, port));
     }
 
+    /// Sends the next requests for [`Target::Any`] to broker `id`, if its address is known.
+    pub(super) fn prefer(&self, id: i32) {
+        let mut pool = self.pool();
+        if let Some(address) = pool.addresses.get(&id).cloned() {
+            pool.preferred = Some(address);
+        }
+    }
+
     /// Tries the broker that responded last, then the bootstrap addresses, then all other known brokers.
     fn connect_to_any(&self, deadline: Instant) -> AdminResult<Connection> {
         let mut candidates: Vec<String> = Vec::new();

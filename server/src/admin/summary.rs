@@ -1,11 +1,12 @@
 //! Summaries whose cost does not grow with the number of partitions. Needs Corelog.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use corelog_broker::stats::summary::{
-    Event, LagOrder, LagPoint, LaggingGroup, MAX_ROWS, NodeUsage, SummaryRequest, TopicPage, TopicQuery, TopicUsage,
-    Totals, TrafficPoint,
+    Event, LagOrder, LagPoint, LaggingGroup, MAX_ROWS, NodeConditions, NodeUsage, SummaryRequest, TopicPage,
+    TopicQuery, TopicUsage, Totals, TrafficPoint,
 };
 use serde::de::DeserializeOwned;
 use wire::protocol::ApiKey;
@@ -14,6 +15,9 @@ use super::client::{AdminClient, CoordinatorType, Target};
 use super::error::{AdminError, AdminResult, ErrorKind};
 use super::metadata::TopicInfo;
 use super::routing::in_parallel;
+
+/// The time for which a broker can delay [`AdminClient::conditions`].
+const CONDITIONS_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The responses of the brokers that have responded, and one sentence for each of the others.
 pub(crate) struct Gathered<T> {
@@ -54,6 +58,14 @@ impl AdminClient {
     /// Counts the partitions that the client may describe.
     pub(crate) fn totals(&self) -> AdminResult<Totals> {
         self.summary(Target::Any, &SummaryRequest::Totals)
+    }
+
+    /// Asks `brokers` which brokers are slow, and returns the most reliable response with the id of its sender. Returns
+    /// `None` if all refuse or fail, as with Apache Kafka, with release 0.1.0, and without Describe on the cluster.
+    pub(super) fn conditions(&self, brokers: Vec<i32>) -> Option<(i32, NodeConditions)> {
+        let hurried = self.with_timeout(CONDITIONS_TIMEOUT);
+        let ask = |id: &i32| hurried.summary::<NodeConditions>(Target::Broker(*id), &SummaryRequest::Conditions);
+        most_reliable(in_parallel(brokers, ask).into_iter().filter_map(|(id, view)| Some((id, view.ok()?))).collect())
     }
 
     /// Returns true if broker `id` enforces ACLs.
@@ -183,5 +195,34 @@ impl AdminClient {
     /// Returns the recent events after `after_ms`, oldest first.
     pub(crate) fn events(&self, after_ms: i64) -> AdminResult<Vec<Event>> {
         self.summary(Target::Any, &SummaryRequest::Events { after_ms })
+    }
+}
+
+/// Selects the newest view of a broker that no view calls slow. A slow broker may have received no news about itself.
+fn most_reliable(views: Vec<(i32, NodeConditions)>) -> Option<(i32, NodeConditions)> {
+    let slow = BTreeSet::from_iter(views.iter().flat_map(|(_, view)| view.slow.keys().copied()));
+    views.into_iter().max_by_key(|(id, view)| (!slow.contains(id), view.metadata_offset, view.slow.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    use corelog_broker::stats::summary::Slowness;
+
+    use super::*;
+
+    #[test]
+    fn a_stale_or_slow_broker_does_not_decide_which_brokers_are_slow() {
+        let view = |metadata_offset: i64, slow: Option<i32>| NodeConditions {
+            metadata_offset,
+            slow: slow.into_iter().map(|id| (id, Slowness::default())).collect(),
+            ..NodeConditions::default()
+        };
+        for views in [
+            vec![(1, view(5, Some(2))), (2, view(6, None))],
+            vec![(1, view(5, Some(2))), (3, view(5, None))],
+            vec![(1, view(6, None)), (3, view(5, Some(2)))],
+        ] {
+            assert_eq!(most_reliable(views).unwrap().0, 1);
+        }
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use engine_metadata::metadata::degraded::BrokerCondition;
 use engine_metadata::metadata::image::{MetadataImage, Topic};
 use engine_metadata::metadata::is_internal;
 use engine_runtime::io::YieldBudget;
@@ -17,10 +18,11 @@ use crate::broker::Broker;
 use crate::handlers::access::{allows, authorize, is_subject_to_acls};
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::authorizer::{Operation, Resource};
+use crate::stats::node::slow_nodes;
 use crate::stats::ranking::Ranking;
 use crate::stats::summary::{
-    CachedTotals, Event, LagOrder, LaggingGroup, MAX_ROWS, NodeUsage, PartitionCounts, SummaryRequest, TopicPage,
-    TopicQuery, TopicRow, TopicUsage, Totals,
+    CachedTotals, Event, LagOrder, LaggingGroup, MAX_ROWS, NodeConditions, NodeUsage, PartitionCounts, Slowness,
+    SummaryRequest, TopicPage, TopicQuery, TopicRow, TopicUsage, Totals,
 };
 
 /// The longest request body that is parsed. It fits [`MAX_ROWS`] topic names, or one group id.
@@ -66,7 +68,12 @@ impl Summarizer<'_> {
             R::Totals | R::Topics(_) | R::AddingReplicas(_) | R::LaggingGroups { .. } => {}
             R::LagHistory(group) => self.authorize(Resource::Group(group))?,
             R::TopicGroups { topic, .. } => self.authorize(Resource::Topic(topic))?,
-            R::TopicUsage(_) | R::RemoteBytes(_) | R::Usage { .. } | R::Traffic { .. } | R::Events { .. } => {
+            R::TopicUsage(_)
+            | R::RemoteBytes(_)
+            | R::Usage { .. }
+            | R::Traffic { .. }
+            | R::Events { .. }
+            | R::Conditions => {
                 authorize_cluster(broker, self.context, Operation::Describe)?;
             }
         }
@@ -101,6 +108,7 @@ impl Summarizer<'_> {
                 json(&shared.lag_history.with(io, |it| it.of_group(&group, |topic| self.sees_topic(topic))).await)
             }
             R::Events { after_ms } => json(&self.events(after_ms).await),
+            R::Conditions => json(&self.conditions()),
         })
     }
 
@@ -135,6 +143,18 @@ impl Summarizer<'_> {
         }
     }
 
+    fn conditions(&self) -> NodeConditions {
+        let image = self.broker.image();
+        let slow = slow_nodes(&self.broker.config.shared.core_stats(), &image, self.broker.settings());
+        let running = || image.brokers.keys().copied().filter(|id| !image.is_fenced(*id));
+        NodeConditions {
+            metadata_offset: image.offset,
+            slow: slow.iter().map(|node| (node.id, Slowness::from(node))).collect(),
+            drained: running().filter(|id| image.operations.is_drained(*id)).collect(),
+            stopping: running().filter(|id| image.conditions.get(id) == Some(&BrokerCondition::Stopping)).collect(),
+        }
+    }
+
     async fn totals(&self) -> Totals {
         let (image, client) = (self.broker.image(), &self.context.client);
         let subject = is_subject_to_acls(self.broker, self.context)
@@ -158,6 +178,7 @@ impl Summarizer<'_> {
                 for (state, id) in states.iter().flat_map(|state| state.replicas.iter().map(move |id| (state, *id))) {
                     let node = totals.nodes.entry(id).or_default();
                     node.replicas += 1;
+                    node.out_of_sync += usize::from(state.is_catching_up(id));
                     node.leaders += usize::from(state.leader == id && !image.is_fenced(id));
                 }
             }

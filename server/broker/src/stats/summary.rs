@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use engine_metadata::metadata::slow_nodes::{SlowNode, Treatment};
 use serde::{Deserialize, Serialize};
 
 use super::report::{Latencies, StorageFaults};
@@ -58,6 +59,8 @@ pub enum SummaryRequest {
         /// In milliseconds since the Unix epoch.
         after_ms: i64,
     },
+    /// [`NodeConditions`]. Needs Describe on the cluster. Release 0.1.0 rejects this request.
+    Conditions,
 }
 
 /// Counts of partitions. A partition counts only under its worst condition: leaderless, then under min ISR.
@@ -105,6 +108,68 @@ pub struct NodeTotals {
     pub replicas: usize,
     /// False if the client may not describe the cluster.
     pub is_drained: bool,
+    /// The replicas on the broker that are outside their ISR, without those that a reassignment is moving.
+    #[serde(default)]
+    pub out_of_sync: usize,
+}
+
+/// One broker's view of the running brokers that an ISR cannot count on.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeConditions {
+    /// The offset of the responding broker's metadata.
+    pub metadata_offset: i64,
+    /// The brokers that are slow or degraded, by id.
+    pub slow: BTreeMap<i32, Slowness>,
+    /// The brokers that are drained.
+    pub drained: Vec<i32>,
+    /// The brokers that are about to stop.
+    pub stopping: Vec<i32>,
+}
+
+/// The state of a broker that the controller finds slow, or that an operator has taken out of its ISRs.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[cfg_attr(feature = "docs", derive(schemars::JsonSchema))]
+#[serde(default)]
+pub struct Slowness {
+    /// `disk`, `network` or `pauses`. Null if the controller does not find the broker slow.
+    pub cause: Option<String>,
+    /// True if the broker stays out of every ISR that can spare it.
+    pub is_degraded: bool,
+    /// True if an operator has degraded the broker with `corelog node drain --leave-isr`.
+    pub is_manual: bool,
+    /// True if no broker can be degraded before `corelog cluster upgrade`.
+    pub needs_upgrade: bool,
+    /// Sentences on the evidence, and on why the broker is or is not degraded.
+    pub details: Vec<String>,
+    /// For how much longer the broker must work normally to count as recovered. Null without recent measurements.
+    pub recovers_in_ms: Option<u64>,
+}
+
+impl From<&SlowNode> for Slowness {
+    fn from(node: &SlowNode) -> Slowness {
+        // Every clause begins with an ASCII letter.
+        let sentence = |clause: String| format!("{}{}.", clause[..1].to_ascii_uppercase(), &clause[1..]);
+        Slowness {
+            cause: node.cause.map(|cause| cause.name().to_owned()),
+            is_degraded: node.treatment.is_degraded(),
+            is_manual: node.treatment == Treatment::LeavesIsr,
+            needs_upgrade: node.treatment == Treatment::NeedsUpgrade,
+            details: node.evidence().into_iter().chain([node.treatment.clause()]).map(sentence).collect(),
+            recovers_in_ms: node.verdict.as_ref().map(|it| it.recovers_in.as_millis() as u64),
+        }
+    }
+}
+
+impl Slowness {
+    /// Returns a phrase such as `slow (disk) and degraded`.
+    pub fn phrase(&self) -> String {
+        match &self.cause {
+            None => "drained with --leave-isr".to_owned(),
+            Some(cause) if self.is_degraded => format!("slow ({cause}) and degraded"),
+            Some(cause) => format!("slow ({cause}), but not degraded"),
+        }
+    }
 }
 
 /// The last [`Totals`] that a core has computed, and the conditions under which they hold.
@@ -374,6 +439,7 @@ mod tests {
             .with::<Vec<LaggingGroup>>("the response to lagging_groups")
             .with::<Vec<LagPoint>>("the response to lag_history")
             .with::<Vec<Event>>("the response to events")
+            .with::<NodeConditions>("the response to conditions")
             .check("api-summary");
     }
 }

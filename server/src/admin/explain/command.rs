@@ -38,10 +38,13 @@ pub(crate) enum Command {
     WaitUntilHealthy,
     WaitUntilOkToStop(Vec<i32>),
     Decommission(i32),
+    Drain(i32),
+    LeaveIsr(i32),
     Undrain(i32),
     ReplaceDisk(i32),
     AddController(i32),
     Rebalance,
+    Upgrade,
     WaitForMoves,
     CancelMoves,
     /// Elects the preferred leader of one partition, or of all.
@@ -123,10 +126,13 @@ impl Command {
                 ("node ok-to-stop", ids.iter().map(i32::to_string).collect(), vec![("--wait", "10m".to_owned())])
             }
             Command::Decommission(id) => parts!("node decommission", id),
+            Command::Drain(id) => parts!("node drain", id),
+            Command::LeaveIsr(id) => parts!("node drain", id; "--leave-isr" = ""),
             Command::Undrain(id) => parts!("node undrain", id),
             Command::ReplaceDisk(id) => parts!("cluster replace-disk", id),
             Command::AddController(id) => parts!("cluster add-controller", id),
             Command::Rebalance => parts!("cluster rebalance"),
+            Command::Upgrade => parts!("cluster upgrade"),
             Command::WaitForMoves => parts!("cluster moves"; "--wait" = ""),
             Command::CancelMoves => parts!("cluster moves"; "--cancel" = ""),
             Command::ElectPreferred(None) => parts!("cluster elect"),

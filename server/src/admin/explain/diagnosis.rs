@@ -5,7 +5,7 @@ use super::facts::{Facts, NodeState};
 use super::finding::{Cause, Explanation, Finding, Severity};
 use super::nodes::Impact;
 use super::words::{capitalized, count_is, join};
-use super::{groups, mirrors, nodes, partitions};
+use super::{groups, mirrors, nodes, partitions, slow};
 use crate::admin::groups::GroupKind;
 use crate::admin::units::count;
 
@@ -18,6 +18,7 @@ pub(in crate::admin) fn diagnose(facts: &Facts, subject: &Subject) -> Explanatio
         Subject::Partition(_) | Subject::Topic(_) => {
             findings.extend(of_partitions().into_iter().chain(mirrors::diagnose(facts, subject)));
             findings.extend(nodes::producers_of_topics(facts));
+            findings.extend(slow::of_replicas(facts));
         }
         Subject::Group(_) => {
             let is_share =
@@ -107,6 +108,8 @@ fn describe_unhealthy(facts: &Facts, subject: &Subject, problems: usize) -> Stri
             let nodes = facts.nodes.keys().filter(|id| facts.state(**id) == state).count();
             clauses.extend((nodes > 0).then(|| format!("{} {}", count_is(nodes, "node"), state.name())));
         }
+        let slow = facts.nodes.keys().filter(|id| facts.slowness(**id).is_some_and(|it| it.cause.is_some())).count();
+        clauses.extend((slow > 0).then(|| format!("{} slow", count_is(slow, "node"))));
         clauses.extend(match facts.counts {
             Some(counts) => nodes::clauses([counts.leaderless, counts.under_min_isr, counts.under_replicated]),
             None => Impact::of(partitions::all(facts)).clauses(),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use corelog_broker::stats::report::{ProducerMemoryReport, StorageFaults};
-use corelog_broker::stats::summary::PartitionCounts;
+use corelog_broker::stats::summary::{NodeConditions, PartitionCounts, Slowness};
 use engine::mirror::api::{MirrorStatus, TopicStatus};
 use engine_control::controller::operations::api::{BalanceReport, Goal, NodeLoad, OperationStatus};
 use engine_coordinator::coordinator::{CoordinatorKind, partition_of};
@@ -35,6 +35,7 @@ impl Default for Thresholds {
 pub(in crate::admin) struct Facts {
     pub controller: Controller,
     pub nodes: BTreeMap<i32, NodeFacts>,
+    pub conditions: NodeConditions,
     /// The partitions that matter for the subject.
     pub partitions: BTreeMap<TopicPartition, PartitionFacts>,
     /// The counts of all partitions, if those were not read one by one.
@@ -95,6 +96,8 @@ pub(in crate::admin) struct NodeFacts {
     /// A directory on each disk that is at its IOPS limit, and that limit.
     pub iops_limits: Vec<(String, u64)>,
     pub dirs: Vec<DirFacts>,
+    /// The number of replicas outside their ISR, if the partitions were not read one by one.
+    pub out_of_sync: Option<usize>,
 }
 
 #[derive(Debug, Default)]
@@ -271,6 +274,22 @@ impl Facts {
 
     pub(in crate::admin) fn is_up(&self, id: i32) -> bool {
         self.state(id) == NodeState::Up
+    }
+
+    /// Returns the state of a slow or degraded node. The metadata keeps that state for a node that has stopped, where
+    /// it no longer matters.
+    pub(in crate::admin) fn slowness(&self, id: i32) -> Option<&Slowness> {
+        let has_stopped = || self.state(id) == NodeState::Down && self.nodes.get(&id).is_none_or(|it| it.is_fenced);
+        self.conditions.slow.get(&id).filter(|it| it.recovers_in_ms.is_some() || !has_stopped())
+    }
+
+    pub(in crate::admin) fn is_degraded(&self, id: i32) -> bool {
+        self.slowness(id).is_some_and(|it| it.is_degraded)
+    }
+
+    /// Returns true if node `id` is up, and has not announced its shutdown.
+    pub(in crate::admin) fn keeps_running(&self, id: i32) -> bool {
+        self.is_up(id) && !self.conditions.stopping.contains(&id)
     }
 
     /// Returns the ids of the brokers that are up.

@@ -57,6 +57,8 @@ pub(crate) enum Cause {
     NodeDown,
     NodeFenced,
     NodeUnreachable,
+    NodeSlow,
+    NodeLeftIsr,
     VoteLost,
     AuthorizerMissing,
     CorruptRecords,

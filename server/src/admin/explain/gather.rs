@@ -41,6 +41,8 @@ const MAX_SEARCH_POLLS: usize = 16;
 const SEARCH_POLL_BYTES: usize = 1 << 20;
 /// The limit on a request for the status of the mirrors. One broker has that status, and it may be down.
 const MIRROR_TIMEOUT: Duration = Duration::from_secs(8);
+/// The limit on a request to a node that is known to be slow. The other nodes have the evidence about it.
+const SLOW_NODE_TIMEOUT: Duration = Duration::from_secs(3);
 const MIN_ISR: &str = "min.insync.replicas";
 /// The topic configs that list throttled replicas, and the broker configs with the matching rates: first for leaders,
 /// then for followers.
@@ -107,6 +109,8 @@ impl AdminClient {
         }
         survey.select(|_, replicas| replicas.iter().any(|id| ids.contains(id)));
         survey.read_configs();
+        // A missing response would prevent the verdict.
+        survey.hurried = self.clone();
         survey.read_logs(ids.iter().copied(), None);
         let explanation = stopping::check(&survey.facts, ids);
         match survey.facts.unknown.first().filter(|_| explanation.healthy) {
@@ -157,6 +161,8 @@ struct Survey<'c> {
     essential_error: Option<AdminError>,
     /// False if a topic that the caller may not describe cannot matter.
     needs_all_topics: bool,
+    /// The client for requests to slow nodes.
+    hurried: AdminClient,
 }
 
 impl<'c> Survey<'c> {
@@ -172,6 +178,7 @@ impl<'c> Survey<'c> {
                 _ => facts.nodes.entry(id).or_default().is_reachable = response.is_ok(),
             }
         }
+        read_conditions(admin, &mut facts);
         let mut survey = Survey {
             admin,
             quorum: admin.quorum_confirming(&facts.closed_brokers()),
@@ -180,6 +187,7 @@ impl<'c> Survey<'c> {
             topics: Vec::new(),
             essential_error: None,
             needs_all_topics: true,
+            hurried: admin.with_timeout(SLOW_NODE_TIMEOUT),
         };
         survey.note_quorum();
         match admin.topics() {
@@ -364,11 +372,13 @@ impl<'c> Survey<'c> {
                 state.and_modify(|state| state.keeps_min_isr = true);
             }
         }
-        let (configs, brokers, admin) = (self.read_configs(), self.reachable_brokers(), self.admin);
+        let configs = self.read_configs();
+        let brokers = self.reachable_brokers();
         self.read_electable();
         self.read_logs(brokers.iter().copied(), topic);
         self.read_throttles(&configs);
-        for (id, stats) in in_parallel(brokers, |id| admin.node_stats(*id, NodeStatsRequest::default())) {
+        let responses = in_parallel(brokers, |id| self.client_for(*id).node_stats(*id, NodeStatsRequest::default()));
+        for (id, stats) in responses {
             if let Some(stats) = self.note(&format!("The statistics of node {id}"), stats) {
                 let node = self.facts.nodes.entry(id).or_default();
                 node.faults = stats.faults;
@@ -391,15 +401,19 @@ impl<'c> Survey<'c> {
 
     /// Reads which brokers enforce ACLs, if there are several to compare.
     fn read_authorizers(&mut self) {
-        let admin = self.admin;
         let brokers = self.reachable_brokers();
         if brokers.len() < 2 {
             return;
         }
-        for (id, response) in in_parallel(brokers, |id| admin.has_authorizer(*id)) {
+        let responses = in_parallel(brokers, |id| self.client_for(*id).has_authorizer(*id));
+        for (id, response) in responses {
             let has_authorizer = self.note(&format!("The authorizer of node {id}"), response);
             self.facts.nodes.entry(id).or_default().has_authorizer = has_authorizer;
         }
+    }
+
+    fn client_for(&self, id: i32) -> &AdminClient {
+        if self.facts.slowness(id).is_some() { &self.hurried } else { self.admin }
     }
 
     fn reachable_brokers(&self) -> Vec<i32> {
@@ -473,7 +487,13 @@ impl<'c> Survey<'c> {
     /// become the earlier sizes.
     fn read_logs(&mut self, brokers: impl Iterator<Item = i32>, topic: Option<&TopicInfo>) {
         let (reachable, mut hidden) = (self.reachable_brokers(), BTreeSet::new());
-        for (id, dirs) in self.admin.log_dirs(brokers.filter(|id| reachable.contains(id)), topic) {
+        let (slow, others): (Vec<i32>, Vec<i32>) =
+            brokers.filter(|id| reachable.contains(id)).partition(|id| self.facts.slowness(*id).is_some());
+        let mut responses = self.admin.log_dirs(others, topic);
+        if !slow.is_empty() {
+            responses.extend(self.hurried.log_dirs(slow, topic));
+        }
+        for (id, dirs) in responses {
             let Some(dirs) = self.note(&format!("The directories of node {id}"), dirs) else { continue };
             let facts = dirs.iter().map(|dir| DirFacts {
                 path: dir.path.clone(),
@@ -693,6 +713,22 @@ impl<'c> Survey<'c> {
             .next()
             .map(|reason| format!("The lag in {} could not be read. {reason}", join(failures.keys())));
         self.facts.unknown.extend(sentence);
+    }
+}
+
+/// Reads which nodes are slow. If there are any, a healthy broker serves the further requests, because a slow one can
+/// have stale metadata. The HTTP API keeps using its own node.
+fn read_conditions(admin: &AdminClient, facts: &mut Facts) {
+    if facts.nodes.len() < 2 {
+        return;
+    }
+    let Some((sender, conditions)) = admin.conditions(facts.live_brokers()) else { return };
+    facts.conditions = conditions;
+    if !facts.conditions.slow.is_empty() && !admin.is_for_http() {
+        admin.prefer(sender);
+        for broker in admin.cluster().into_iter().flat_map(|cluster| cluster.brokers) {
+            facts.nodes.entry(broker.id).and_modify(|node| node.is_fenced = broker.is_fenced);
+        }
     }
 }
 

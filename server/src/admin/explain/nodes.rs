@@ -6,6 +6,7 @@ use super::command::{Command, Subject};
 use super::facts::{Controller, DirFacts, Facts, NodeFacts, NodeState};
 use super::finding::{Cause, Finding};
 use super::partitions::{self, Partition};
+use super::slow;
 use super::words::{about, agree, capitalized, count_is, join, millis, nodes};
 use crate::admin::metadata::TopicPartition;
 use crate::admin::units::{count, number, size};
@@ -86,6 +87,7 @@ pub(super) fn diagnose(facts: &Facts, id: i32) -> Vec<Finding> {
     let node = Node { facts, id, state, partitions: own };
     let findings = [
         node.liveness(),
+        slow::diagnose(facts, id),
         node.vote(),
         node.missing_voter(),
         node.stalled_cores(),
@@ -218,6 +220,7 @@ impl Node<'_> {
         let silence = state.silent_ms.map(|ms| format!("It last reached the controller {} ago.", millis(ms)));
         match facts.state(id) {
             NodeState::Up => None,
+            NodeState::Unreachable if facts.slowness(id).is_some_and(|it| it.cause.is_some()) => None,
             NodeState::Unreachable => Some(
                 Finding::new(Cause::NodeUnreachable, format!("Node {id} does not respond at {address}."))
                     .detail("The cluster considers it up, so clients are sent to that address.")
@@ -335,6 +338,7 @@ impl Node<'_> {
         if behind.is_empty()
             || !matches!(facts.state(id), NodeState::Up | NodeState::Unreachable)
             || self.state.faults.rejects_writes
+            || facts.slowness(id).is_some()
         {
             return None;
         }
@@ -378,7 +382,7 @@ impl Node<'_> {
                 .step("wait for the operation", Command::WaitForMoves);
             return Some(finding.step("keep the node", Command::CancelMoves));
         }
-        facts.is_drained(id).then(|| {
+        (facts.is_drained(id) && facts.slowness(id).is_none_or(|it| !it.is_manual)).then(|| {
             let led: Vec<_> = self.partitions.iter().filter(|it| it.state.leader == Some(id)).map(|it| it.id).collect();
             Finding::new(
                 Cause::NodeDrained,

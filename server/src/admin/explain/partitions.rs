@@ -1,6 +1,7 @@
 //! The rules for partitions.
 
 use engine_control::controller::operations::api::OperationStatus;
+use engine_metadata::metadata::degraded::MIN_COPIES;
 use engine_metadata::metadata::is_internal;
 
 use super::command::{Command, Subject};
@@ -91,7 +92,7 @@ impl<'f> Partition<'f> {
                 ),
             ),
             _ => {
-                let is_blocked = missing.iter().any(|node| self.obstacle(*node).is_some());
+                let is_blocked = missing.iter().any(|node| self.obstacle(*node).is_some() || self.is_too_slow(*node));
                 let (cause, total) = (
                     if is_blocked { Cause::UnderReplicated } else { Cause::ReplicaCatchingUp },
                     in_sync + missing.len(),
@@ -211,6 +212,17 @@ impl<'f> Partition<'f> {
         }
     }
 
+    /// Returns true if waiting does not bring `node` into the ISR: it is slow, or is degraded and can be spared.
+    fn is_too_slow(self, node: i32) -> bool {
+        let Partition { facts, state, .. } = self;
+        let Some(slowness) = facts.slowness(node) else { return false };
+        let is_staying = |id: &i32| facts.keeps_running(*id) && !facts.conditions.drained.contains(id);
+        let staying = state.isr.iter().copied().filter(is_staying).count();
+        let is_needed = staying < state.effective_min_isr().unwrap_or(0).max(MIN_COPIES);
+        let is_awaited = state.adding.contains(&node) || state.removing.len() > state.adding.len();
+        !(is_awaited || slowness.is_degraded && is_needed)
+    }
+
     /// Returns one sentence for each of `replicas` on why it is not in sync.
     fn reasons(self, replicas: &[i32]) -> Vec<String> {
         let reason = |node: &i32| match self.obstacle(*node) {
@@ -226,7 +238,11 @@ impl<'f> Partition<'f> {
             Some(Obstacle::CopyPaused) => {
                 format!("Node {node} has paused the copy, which would make --max-disk delete records.")
             }
-            None => format!("Node {node} is catching up{}.{}", self.progress(*node), self.restarts(*node)),
+            None => match self.facts.slowness(*node).map(|it| it.phrase()) {
+                Some(state) if self.is_too_slow(*node) => format!("Node {node} is {state}."),
+                Some(state) => format!("Node {node} is {state}. It is joining this ISR{}.", self.progress(*node)),
+                None => format!("Node {node} is catching up{}.{}", self.progress(*node), self.restarts(*node)),
+            },
         };
         replicas.iter().map(reason).collect()
     }
@@ -249,6 +265,9 @@ impl<'f> Partition<'f> {
             return finding.step(format!("repair node {node}"), Command::Explain(Subject::Node(*node)));
         }
         let Some(first) = down.first() else {
+            if let Some(node) = replicas.iter().find(|id| self.is_too_slow(**id)) {
+                return finding.step(format!("check node {node}"), Command::Explain(Subject::Node(*node)));
+            }
             return self
                 .with_faster_copy(finding.step("wait until it has caught up", Command::WaitUntilHealthy), replicas);
         };
@@ -398,8 +417,10 @@ impl<'f> Partition<'f> {
     fn leadership(self) -> Option<Finding> {
         let Partition { facts, id, state } = self;
         let (leader, preferred) = (state.leader?, *state.replicas.first()?);
-        let can_lead =
-            state.isr.contains(&preferred) && self.obstacle(preferred).is_none() && !facts.is_drained(preferred);
+        let can_lead = state.isr.contains(&preferred)
+            && self.obstacle(preferred).is_none()
+            && !facts.is_drained(preferred)
+            && facts.slowness(preferred).is_none();
         (leader != preferred && can_lead && !state.is_moving() && facts.controller != Controller::Missing).then(|| {
             Finding::new(
                 Cause::NotPreferredLeader,

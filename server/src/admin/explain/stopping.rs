@@ -29,7 +29,9 @@ pub(super) fn check(facts: &Facts, ids: &[i32]) -> Explanation {
 fn quorum_loss(facts: &Facts, ids: &[i32]) -> Option<Finding> {
     let voters: Vec<i32> = facts.nodes.iter().filter(|(_, node)| node.is_voter).map(|(id, _)| *id).collect();
     let (stopping, others): (Vec<i32>, Vec<i32>) = voters.iter().partition(|id| ids.contains(id));
-    let is_working = |id: &i32| can_vote(facts, *id) && facts.state(*id) != NodeState::Unreachable;
+    let is_working = |id: &i32| {
+        can_vote(facts, *id) && facts.state(*id) != NodeState::Unreachable && !facts.conditions.stopping.contains(id)
+    };
     let (working, broken): (Vec<i32>, Vec<i32>) = others.iter().partition(|id| is_working(id));
     if 2 * working.len() > voters.len() || !stopping.iter().any(|id| can_vote(facts, *id)) {
         return None;
@@ -52,7 +54,7 @@ fn quorum_loss(facts: &Facts, ids: &[i32]) -> Option<Finding> {
 
 fn partition_loss(Partition { facts, id, state }: Partition<'_>, ids: &[i32]) -> Option<Finding> {
     let is_stopping = |node: &i32| ids.contains(node) && facts.state(*node) != NodeState::Down;
-    let remaining = state.isr.iter().filter(|node| !ids.contains(node) && facts.is_up(**node)).count();
+    let remaining = state.isr.iter().filter(|node| !ids.contains(node) && facts.keeps_running(**node)).count();
     let min = state.effective_min_isr().unwrap_or(1);
     if remaining >= min || !state.isr.iter().any(is_stopping) {
         return None;
@@ -68,7 +70,15 @@ fn partition_loss(Partition { facts, id, state }: Partition<'_>, ids: &[i32]) ->
         ),
     };
     let others = || state.replicas.iter().copied().filter(|node| !ids.contains(node));
-    let missing: Vec<i32> = others().filter(|node| !state.isr.contains(node) || !facts.is_up(*node)).collect();
+    let missing: Vec<i32> = others().filter(|node| !state.isr.contains(node) || !facts.keeps_running(*node)).collect();
+    let is_running = |node: &i32| matches!(facts.state(*node), NodeState::Up | NodeState::Unreachable);
+    let is_slow = |node: &i32| facts.slowness(*node).is_some() && !state.isr.contains(node);
+    if let Some(slow) = missing.iter().copied().find(is_slow)
+        && others().count() >= min
+        && missing.iter().all(is_running)
+    {
+        return Some(with_slow_replica(finding.of(id, &missing), facts, slow, ids));
+    }
     Some(match () {
         () if others().count() >= min => {
             let down: Vec<i32> = missing.iter().copied().filter(|node| facts.state(*node) == NodeState::Down).collect();
@@ -98,4 +108,29 @@ fn partition_loss(Partition { facts, id, state }: Partition<'_>, ids: &[i32]) ->
             }
         }
     })
+}
+
+/// Completes a finding about a partition that needs its replica on the slow or degraded node `slow` before `ids` stop.
+fn with_slow_replica(finding: Finding, facts: &Facts, slow: i32, ids: &[i32]) -> Finding {
+    let slowness = facts.slowness(slow);
+    let finding = finding.details(slowness.map(|it| format!("Node {slow} is not in sync: it is {}.", it.phrase())));
+    let is_undrained = |id: &i32| {
+        facts.nodes.get(id).is_some_and(|it| it.address.is_some() && !it.is_fenced)
+            && !facts.conditions.drained.contains(id)
+    };
+    let finding = match ids.iter().copied().find(is_undrained) {
+        _ if !facts.is_degraded(slow) => {
+            return finding.step(format!("repair node {slow} first"), Command::Explain(Subject::Node(slow)));
+        }
+        Some(node) => finding
+            .step(format!("drain node {node}, so that node {slow} rejoins, and check again"), Command::Drain(node)),
+        None => finding.step(format!("wait until node {slow} has rejoined"), Command::WaitUntilOkToStop(ids.to_vec())),
+    };
+    match slowness.is_some_and(|it| it.is_manual) {
+        true => finding.step(format!("end the drain of node {slow}"), Command::Undrain(slow)),
+        false => finding.step(
+            format!("restart node {slow} first, which ends its degraded state"),
+            Command::WaitUntilOkToStop(vec![slow]),
+        ),
+    }
 }

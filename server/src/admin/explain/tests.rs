@@ -4,7 +4,10 @@
 use std::time::Duration;
 
 use corelog_broker::stats::report::{ProducerMemoryReport, StorageFaults};
+use corelog_broker::stats::summary::Slowness;
 use engine::mirror::api::{MirrorStatus, PartitionStatus, State, Stop, StopReason, TopicStatus};
+use engine_metadata::metadata::degraded::SlowCause;
+use engine_metadata::metadata::slow_nodes::{SlowNode, Treatment};
 
 use super::command::{Command, Subject};
 use super::facts::{
@@ -87,6 +90,62 @@ fn the_state_of_a_node_combines_the_views_of_the_client_and_the_controller() {
             NodeFacts { address: Some("a:1".into()), is_fenced, is_reachable, is_heard, ..NodeFacts::default() };
         assert_eq!(causes(&diagnosis::diagnose(&facts, &Subject::Node(1))), [cause]);
     }
+}
+
+/// Returns a cluster of two partitions with the given ISR, in which node 2 has a slow disk.
+fn with_slow_node(treatment: Treatment, isr: &[i32]) -> Facts {
+    let mut facts = cluster(2);
+    let node = SlowNode { id: 2, cause: Some(SlowCause::Disk), verdict: None, treatment };
+    facts.conditions.slow.insert(2, Slowness::from(&node));
+    facts.partitions.values_mut().for_each(|it| it.isr = isr.to_vec());
+    facts
+}
+
+fn first_remedies(explanation: &Explanation) -> Vec<Command> {
+    explanation.findings[0].next.iter().filter_map(|step| step.command.clone()).collect()
+}
+
+#[test]
+fn a_degraded_node_is_named_and_is_not_said_to_catch_up() {
+    for is_reachable in [true, false] {
+        let mut facts = with_slow_node(Treatment::Degraded, &[0, 1]);
+        node(&mut facts, 2).is_reachable = is_reachable;
+        let problems = diagnosis::diagnose(&facts, &Subject::Cluster).problems();
+        assert_eq!(problems, ["Node 2 is slow (disk) and degraded: 2 partitions have one copy fewer."]);
+        let explanation = of_partition(&facts);
+        assert_eq!(causes(&explanation), [Cause::NodeSlow, Cause::UnderReplicated]);
+        assert_eq!(explanation.findings[1].details[0], "Node 2 is slow (disk) and degraded.");
+        assert_eq!(explanation.findings[1].next[0].command, Some(Command::Explain(Subject::Node(2))));
+    }
+}
+
+#[test]
+fn a_slow_node_in_all_its_isrs_makes_the_cluster_unhealthy() {
+    for (treatment, reason, remedy) in [
+        (Treatment::NeedsUpgrade, "corelog.version 2", Command::Upgrade),
+        (Treatment::SwitchedOff, "auto.broker.degrade.enable", Command::LeaveIsr(2)),
+        (Treatment::LeavesIsr, "--leave-isr", Command::Undrain(2)),
+    ] {
+        let explanation = diagnosis::diagnose(&with_slow_node(treatment, &[0, 1, 2]), &Subject::Cluster);
+        assert_eq!((causes(&explanation), explanation.healthy), (vec![Cause::NodeSlow], false));
+        assert!(explanation.findings[0].details[0].contains(reason), "{explanation:?}");
+        assert_eq!(first_remedies(&explanation).last(), Some(&remedy));
+    }
+}
+
+#[test]
+fn another_node_can_stop_once_the_degraded_one_has_rejoined() {
+    let mut facts = with_slow_node(Treatment::Degraded, &[0, 1]);
+    assert!(stopping::check(&facts, &[2]).healthy);
+    let restart = Command::WaitUntilOkToStop(vec![2]);
+    assert_eq!(first_remedies(&stopping::check(&facts, &[1])), [Command::Drain(1), restart]);
+    facts.conditions.drained.push(1);
+    assert_eq!(first_remedies(&stopping::check(&facts, &[1]))[0], Command::WaitUntilOkToStop(vec![1]));
+    assert_eq!(causes(&of_partition(&facts)), [Cause::NodeSlow, Cause::ReplicaCatchingUp]);
+    facts.partitions.values_mut().for_each(|it| it.isr.push(2));
+    assert!(stopping::check(&facts, &[1]).healthy);
+    facts.conditions.stopping.push(1);
+    assert_eq!(causes(&stopping::check(&facts, &[2])), [Cause::WouldLoseQuorum, Cause::WouldFallBelowMinIsr]);
 }
 
 #[test]

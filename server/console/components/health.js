@@ -35,12 +35,16 @@ export function useProblems(isWanted, query) {
 
 export const isBehind = ({ lag, age_ms }) => lag > 0 && age_ms >= BEHIND_MS;
 
-export function NodeState({ node: { id, state, usage, is_drained } }) {
+export function NodeState({ node: { id, state, usage, is_drained, slowness } }) {
   const href = links.explain('node', id);
   if (state !== 'up') return badge('danger', capitalize(state), href);
   if (usage?.faults.rejects_writes) return badge('danger', 'Refuses writes', href);
   if (usage && hasStorageFault(usage.faults)) return badge('warning', 'Storage problem', href);
   if (usage?.stalled_cores.length > 0) return badge('danger', 'Core stalled', href);
+  if (slowness) {
+    const label = slowness.is_degraded ? 'Degraded' : 'Slow';
+    return badge('warning', `${label}: ${slowness.cause ?? 'drained'}`, href);
+  }
   return is_drained ? badge('warning', 'Drained', href) : badge('ok', 'Up');
 }
 

@@ -3,7 +3,7 @@ import { DiskUse, NodeState } from '../components/health.js';
 import { Badge, Bar, BarWithValue, Card, Facts, PageHeader, Segments, Stat, Stats, toneOfLoad }
   from '../components/layout.js';
 import { OperationsCard } from '../components/operations.js';
-import { Empty, Loaded } from '../components/states.js';
+import { Empty, Loaded, Warnings } from '../components/states.js';
 import { column, numberColumn, Table, textColumn } from '../components/table.js';
 import { Name } from '../components/text.js';
 import { ThroughputCard } from '../components/traffic.js';
@@ -141,8 +141,18 @@ function BrokerSettings({ id }) {
   return html`<${Settings} configs=${configs} isOwn=${(it) => it.source !== 'default'} mainNames=${MAIN_CONFIGS} />`;
 }
 
+function Slowness({ node: { id, slowness: { cause, details }, out_of_sync_replicas: outside } }) {
+  const sentences = [
+    cause ? `Node ${id} is slow (${cause}).` : `Node ${id} is degraded.`,
+    ...details,
+    outside > 0 && `That leaves ${format.count(outside, 'partition')} with one copy fewer.`,
+  ];
+  return html`<${Warnings} warnings=${[sentences.filter(Boolean).join(' ')]} />`;
+}
+
 const Sections = ({ node, node: { id, usage }, cluster }) => html`
   <div class="stack">
+    ${node.slowness && html`<${Slowness} node=${node} />`}
     <${Totals} node=${node} />
     ${usage ? html`
       <${Cores} id=${id} usage=${usage} />

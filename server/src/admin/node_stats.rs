@@ -80,6 +80,15 @@ impl AdminClient {
         }))
     }
 
+    /// Adds a warning to `stats` for each broker that is slow or degraded.
+    pub(crate) fn with_slow_brokers(&self, mut stats: ClusterStats) -> ClusterStats {
+        let view = self.conditions(stats.nodes.iter().map(|it| it.node_id).collect());
+        for (id, slowness) in view.into_iter().flat_map(|(_, conditions)| conditions.slow) {
+            stats.warnings.push(format!("Broker {id} is {}; run `corelog explain {id}`.", slowness.phrase()));
+        }
+        stats
+    }
+
     /// Lists the `max` connections with the most traffic among those that `is_wanted` accepts. A broker with more than
     /// [`MAX_REPORT_ROWS`] connections contributes the ones that have been busiest recently.
     pub(crate) fn clients(

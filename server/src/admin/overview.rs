@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use corelog_broker::stats::summary::{NodeUsage, PartitionCounts};
+use corelog_broker::stats::summary::{NodeUsage, PartitionCounts, Slowness};
 use serde::Serialize;
 
 use super::client::AdminClient;
@@ -49,12 +49,16 @@ pub(crate) struct NodeOverview {
     pub state: NodeState,
     /// True if the node is drained or is being decommissioned.
     pub is_drained: bool,
+    /// Null unless the node is slow or degraded, and the caller has Describe on the cluster.
+    pub slowness: Option<Slowness>,
     /// The advertised address of the caller's listener.
     pub address: Option<String>,
     pub rack: Option<String>,
     /// The number of partitions that the node leads.
     pub leaders: usize,
     pub replicas: usize,
+    /// The number of the node's replicas that are outside their ISR. Their partitions have one copy fewer.
+    pub out_of_sync_replicas: usize,
     /// Null unless the node is a broker that has responded.
     pub usage: Option<NodeUsage>,
 }
@@ -74,6 +78,7 @@ impl AdminClient {
         let mut warnings = Vec::new();
         for (id, usage) in &usages {
             let node = facts.nodes.get_mut(id).expect("the id comes from the map");
+            node.out_of_sync = totals.nodes.get(id).map(|it| it.out_of_sync);
             match usage {
                 Ok(usage) => {
                     node.is_reachable = true;
@@ -85,6 +90,10 @@ impl AdminClient {
                 }
                 Err(error) => warnings.push(format!("The load of node {id} is unknown: {error}")),
             }
+        }
+        if usages.len() > 1 {
+            let responsive = usages.iter().filter(|(_, usage)| usage.is_ok()).map(|(id, _)| *id);
+            facts.conditions = self.conditions(responsive.collect()).map(|(_, view)| view).unwrap_or_default();
         }
         let mut controller = None;
         match is_allowed.then(|| hurried.quorum_confirming(&facts.closed_brokers())) {
@@ -117,10 +126,12 @@ impl AdminClient {
                 roles: node.roles(),
                 state: facts.state(id),
                 is_drained: own.is_drained,
+                slowness: facts.slowness(id).cloned(),
                 address: node.address.clone(),
                 rack: node.rack.clone(),
                 leaders: own.leaders,
                 replicas: own.replicas,
+                out_of_sync_replicas: own.out_of_sync,
                 usage: usages.remove(&id).and_then(Result::ok),
             }
         });

@@ -1,6 +1,7 @@
 //! The status of a cluster. It reports as much as it can, even without an active controller or with unreachable
 //! brokers.
 
+use corelog_broker::stats::summary::Slowness;
 use engine_control::controller::operations::api::OperationStatus;
 use serde::Serialize;
 
@@ -66,6 +67,8 @@ pub(crate) struct NodeStatus {
     pub state: NodeState,
     /// True if the node is drained or is being decommissioned.
     pub is_drained: bool,
+    /// `None` unless the node is slow or degraded.
+    pub slowness: Option<Slowness>,
     pub address: Option<String>,
     pub rack: Option<String>,
     pub leads: usize,
@@ -136,6 +139,7 @@ impl AdminClient {
                 roles: node.roles(),
                 state: facts.state(id),
                 is_drained: false,
+                slowness: facts.slowness(id).cloned(),
                 address: node.address.clone(),
                 rack: node.rack.clone(),
                 leads: facts.partitions.values().filter(|it| it.leader == Some(id)).count(),

@@ -33,8 +33,9 @@ fn render(status: &ClusterStatus) -> String {
     };
     let head = ["NODE", "ROLES", "STATE", "ADDRESS", "RACK", "LEADS", "REPLICAS", "REPLICA LAG", "METADATA LAG"];
     let row = |it: &NodeStatus| {
-        let (roles, state) =
-            (it.roles.join(","), format!("{}{}", it.state.name(), if it.is_drained { ",drained" } else { "" }));
+        let roles = it.roles.join(",");
+        let slowness = it.slowness.as_ref().map_or("", |it| if it.is_degraded { ",degraded" } else { ",slow" });
+        let state = format!("{}{}{slowness}", it.state.name(), if it.is_drained { ",drained" } else { "" });
         let [leads, replicas] = [it.leads, it.replicas].map(|count| count.to_string());
         let (id, address, rack) = (it.id.to_string(), or_dash(it.address.as_ref()), or_dash(it.rack.as_ref()));
         [

@@ -67,7 +67,7 @@ pub(super) fn run(TopArgs { once, interval, node, limit, mut client }: TopArgs) 
             Some(true) => {}
             Some(false) => return SUCCESS,
         }
-        let mut activity = match read() {
+        let mut activity = match read().map(|later| admin.with_slow_brokers(later)) {
             Ok(later) => Activity::between(&std::mem::replace(&mut earlier, later), &earlier),
             Err(error) if is_live => Activity { warnings: vec![error.message], ..Activity::default() },
             Err(error) => return Err(error.into()),

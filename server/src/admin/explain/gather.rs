@@ -487,12 +487,8 @@ impl<'c> Survey<'c> {
     /// become the earlier sizes.
     fn read_logs(&mut self, brokers: impl Iterator<Item = i32>, topic: Option<&TopicInfo>) {
         let (reachable, mut hidden) = (self.reachable_brokers(), BTreeSet::new());
-        let (slow, others): (Vec<i32>, Vec<i32>) =
-            brokers.filter(|id| reachable.contains(id)).partition(|id| self.facts.slowness(*id).is_some());
-        let mut responses = self.admin.log_dirs(others, topic);
-        if !slow.is_empty() {
-            responses.extend(self.hurried.log_dirs(slow, topic));
-        }
+        let asked = brokers.filter(|id| reachable.contains(id));
+        let responses = in_parallel(asked, |id| self.client_for(*id).log_dirs_of(*id, topic));
         for (id, dirs) in responses {
             let Some(dirs) = self.note(&format!("The directories of node {id}"), dirs) else { continue };
             let facts = dirs.iter().map(|dir| DirFacts {

@@ -179,10 +179,10 @@ def restart_each(cluster):
     nodes = cluster.running()
     leads = lambda node: next(it["leads"] for it in cluster.query("cluster status")["nodes"] if it["id"] == node)
     for node in nodes:
+        cluster.show(f"node drain {node} --yes")
         wait_until(
             f"node {node} to be safe to stop", lambda: cluster.attempt(f"node ok-to-stop {node}").returncode == 0
         )
-        cluster.show(f"node drain {node} --yes")
         wait_until("the drained node to lead nothing", lambda: leads(node) == 0)
         step(f"restart node {node}")
         cluster.stop(node, TIMEOUT)

@@ -6,6 +6,8 @@
 
 use std::collections::BTreeMap;
 
+use engine_runtime::limits::advised_journal_iops;
+
 use crate::result::{ClusterLoad, CoreLoad, DiskLoad, Limit, Measurements, Resource};
 use crate::units::{bytes, count, number, percent, plural};
 
@@ -145,10 +147,7 @@ fn disk_at_iops_limit(cluster: &ClusterLoad) -> Option<Limit> {
         count(iops),
         number(disk.write_ms)
     );
-    // Half of the limit with two significant digits, as the broker advises.
-    let half = (iops as u64 / 2).max(1);
-    let unit = 10u64.pow(half.ilog10().saturating_sub(1));
-    let journal_iops = (half + unit / 2) / unit * unit;
+    let journal_iops = advised_journal_iops(iops as u64);
     let next = format!("Restart the broker with the flags that `corelog tune --journal-iops {journal_iops}` prints.");
     Some(limit(Resource::Disk, evidence, &next))
 }

@@ -517,3 +517,11 @@ pub const MAX_REPLICATED_OFFSET: i64 = MAX_LOG_END_OFFSET + (1 << 60);
 pub fn is_plausible_count(count: impl TryInto<u64>) -> bool {
     count.try_into().is_ok_and(|count| count < 1 << 62)
 }
+
+/// Returns the value of `--journal-iops` for a disk with a limit of `iops`: half of it, with two significant digits.
+/// The other half remains for segments and for the filesystem.
+pub fn advised_journal_iops(iops: u64) -> u64 {
+    let half = (iops / 2).max(1);
+    let unit = 10u64.pow(half.ilog10().saturating_sub(1));
+    (half + unit / 2) / unit * unit
+}

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine_runtime::io::Instant;
+use engine_runtime::limits::advised_journal_iops;
 use engine_runtime::stats::CoreStats;
 
 /// The number of consecutive samples that must show the limit.
@@ -26,14 +27,6 @@ const SATURATED: f64 = 0.7;
 /// How long a limit stays in the reports after the last sample that has shown it.
 const REPORT_TIME: Duration = Duration::from_secs(5);
 const WARNING_INTERVAL: Duration = Duration::from_mins(10);
-
-/// Returns the value of `--journal-iops` for a disk with a limit of `iops`: half of it, with two significant digits.
-/// The other half remains for segments and for the filesystem.
-pub fn advised_journal_iops(iops: u64) -> u64 {
-    let half = (iops / 2).max(1);
-    let unit = 10u64.pow(half.ilog10().saturating_sub(1));
-    (half + unit / 2) / unit * unit
-}
 
 /// Returns an imperative clause with the remedy for a disk with a limit of `iops`.
 pub fn iops_remedy(iops: u64) -> String {

@@ -8,9 +8,10 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::Duration;
 
-use corelog_broker::iops_monitor::{advised_journal_iops, iops_remedy};
+use corelog_broker::iops_monitor::iops_remedy;
 use engine::node::JournalLocation;
 use engine_runtime::io::linux::{self, DirectIo, IoBackend};
+use engine_runtime::limits::advised_journal_iops;
 
 use super::checks::{self, Finding, Outcome, Verdict, fail, pass, warn};
 use super::mounts::{self, Mount};

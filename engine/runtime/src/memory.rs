@@ -342,6 +342,9 @@ struct CoreBudget {
     cores: Cell<usize>,
     /// The core's part of the node's memory, in bytes.
     bytes: usize,
+    /// The bytes of this shard's tail cache that the network cores have. Classes that are not optional may still borrow
+    /// them, so that network cores do not lower their limits. That overcommits less than a 16th of the node's memory.
+    ceded_cache_bytes: usize,
 }
 
 #[derive(Default)]
@@ -374,15 +377,16 @@ impl MemoryBudget {
     /// Creates the budget of a shard of `node`, or of one of its network cores. See [`MemoryBudget::new`].
     pub fn of_core(node: NodeMemory, is_shard: bool) -> MemoryBudget {
         let limits = Class::ALL.map(|class| node.limit(class, is_shard) as usize);
-        let budget = MemoryBudget::with_limits(limits, node.core_bytes(is_shard) as usize);
+        let ceded_cache_bytes = if is_shard { node.given_up_by_shard(NETWORK_CORE_CACHE_SHARES) as usize } else { 0 };
+        let budget = MemoryBudget::with_limits(limits, node.core_bytes(is_shard) as usize, ceded_cache_bytes);
         budget.join(Allowance::new(node.per_serving_core()), 1);
         budget
     }
 
-    fn with_limits(limits: [usize; Class::ALL.len()], bytes: usize) -> MemoryBudget {
+    fn with_limits(limits: [usize; Class::ALL.len()], bytes: usize, ceded_cache_bytes: usize) -> MemoryBudget {
         let classes = limits.map(|limit| ClassBudget { limit, ..ClassBudget::default() });
         let allowance = RefCell::new(Allowance::new(0));
-        MemoryBudget(Rc::new(CoreBudget { classes, allowance, cores: Cell::new(1), bytes }))
+        MemoryBudget(Rc::new(CoreBudget { classes, allowance, cores: Cell::new(1), bytes, ceded_cache_bytes }))
     }
 
     /// Makes this core share `allowance` with the others of a node that has `cores` shards. Until then,
@@ -438,7 +442,10 @@ impl MemoryBudget {
                 let idle = if is_idle { self.idle_bytes().min(self.max_cache_bytes()) } else { 0 };
                 (idle / DISK_READS_DIVISOR).max(MIN_DISK_READ_SHARES * self.share_bytes())
             }
-            _ if class.may_borrow() => own + self.of(Class::TailCache).limit.saturating_sub(self.lent(Some(class))),
+            _ if class.may_borrow() => {
+                let ceded = if class.is_optional() { 0 } else { self.0.ceded_cache_bytes };
+                own + (self.of(Class::TailCache).limit + ceded).saturating_sub(self.lent(Some(class)))
+            }
             _ => own,
         }
     }
@@ -799,7 +806,7 @@ mod tests {
     const CLASS: Class = Class::Responses;
 
     fn budget() -> MemoryBudget {
-        MemoryBudget::with_limits([100; Class::ALL.len()], 0)
+        MemoryBudget::with_limits([100; Class::ALL.len()], 0, 0)
     }
 
     #[test]
@@ -1017,6 +1024,17 @@ mod tests {
         assert_eq!(count(), [0, 0, 0, 0], "the overdraft holder leaves too little memory for any waiter");
         drop((large, small, next));
         assert!(!budget.has_waiters(CLASS));
+    }
+
+    #[test]
+    fn network_cores_do_not_lower_the_limits_of_groups_and_transactions() {
+        let total = |shards: usize, class: Class| {
+            let node = NodeMemory { bytes: 32 << 30, shards, network_cores: 32 - shards };
+            MemoryBudget::of_core(node, true).limit(class) * shards
+        };
+        for class in [Class::Groups, Class::Transactions] {
+            assert_eq!(total(4, class), total(32, class), "{class:?}");
+        }
     }
 
     #[test]

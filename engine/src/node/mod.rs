@@ -48,6 +48,7 @@ pub use self::meta_properties::recorded_shards;
 pub use engine_control::quorum::cluster_id::ChosenClusterId;
 pub use engine_storage::shard::storage::journal_bypass::BypassPolicy;
 pub use engine_storage::shard::storage::max_disk::MaxDisk;
+pub use network_core::connection_turns;
 
 use std::cell::{Cell, RefCell};
 use std::io;

@@ -262,7 +262,7 @@ impl Broker {
         let quotas = Rc::new(QuotaManager::new(core.clone(), budget, &values, config.node.memory_bytes));
         let authorizer = Authorizer::new(&values).map(Arc::new);
         let budget = core.memory_budget().clone();
-        let share_slots = fixed.share_sessions.div_ceil(config.node.serving_cores());
+        let share_slots = core.session_slots(fixed.share_sessions);
         let share_sessions = RefCell::new(ShareSessions::new(share_slots, budget, core.io().stats().clone()));
         let connection_caches = SpareMemory::new(core.memory_budget(), Memory::ConnectionCaches);
         let core_chooser = CoreChooser::new(core.shards(), core.serving_cores(), max_connections_per_core(&config));

@@ -7,12 +7,10 @@
 //! The core whose turn it is competes with a random one, which wins if it is clearly less busy. Comparing only two
 //! cores keeps a burst from following one outdated measurement (Mitzenmacher, "The Power of Two Choices in Randomized
 //! Load Balancing").
-//!
-//! Shards get connections last. If at least half of the cores are network cores, only those take turns. Otherwise a
-//! network core has two turns in each round.
 
 use std::sync::Arc;
 
+use engine::node::connection_turns;
 use engine_runtime::stats::CoreStats;
 
 /// The difference in the share of busy time from which the less busy core wins.
@@ -42,10 +40,7 @@ impl CoreChooser {
     /// The first `shards` of the `cores` own partitions. A core with `max_connections` gets no more while another has
     /// fewer.
     pub(crate) fn new(shards: usize, cores: usize, max_connections: usize) -> CoreChooser {
-        let turns = match 2 * shards <= cores {
-            true => Vec::from_iter(shards..cores),
-            false => Vec::from_iter((shards..cores).chain(0..cores)),
-        };
+        let turns = connection_turns(shards, cores);
         CoreChooser { turns, taken_turns: 0, loads: vec![CoreLoad::default(); cores], max_connections }
     }
 

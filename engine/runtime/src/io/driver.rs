@@ -125,6 +125,17 @@ impl Driver {
         Operation { driver: self.clone(), state }
     }
 
+    /// Counts a round of the reactor, and returns true if that round can do without [`Driver::drive`].
+    ///
+    /// A connection queues its next receive as soon as it has a request. On a core that has just slept, that receive
+    /// rarely finds data. It may therefore wait a few rounds for the system call of a write, a wake-up or the sleep.
+    pub(super) fn may_defer_round(&self) -> bool {
+        match self.0.borrow_mut().as_mut() {
+            Some(Inner { kernel: Kernel::Ring(ring), .. }) => ring.may_defer_round(),
+            _ => false,
+        }
+    }
+
     /// Starts queued operations, collects completions and wakes the waiting tasks. With `enter`, it asks the kernel for
     /// completions even if it expects none.
     pub(super) fn drive(&self, enter: bool) {

@@ -176,7 +176,7 @@ impl Drop for TaskGuard {
 
 impl Core {
     /// Queues `op` in this core's driver and returns a future for its result. The operation starts with the next
-    /// iteration of the I/O event loop at the latest.
+    /// iteration of the I/O event loop at the latest, or a few iterations later if it is a receive.
     fn start(&self, op: Op) -> Operation {
         self.driver.start(op)
     }

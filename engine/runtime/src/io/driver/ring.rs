@@ -37,6 +37,9 @@ const RESERVED_CONTROL_ENTRIES: usize = 64;
 /// work that may wait indefinitely (sockets). A flush occupies a worker until it ends, and a journal write may need one,
 /// so there are more workers than concurrent flushes.
 const MAX_KERNEL_WORKERS: [u32; 2] = [crate::limits::MAX_CONCURRENT_FLUSHES as u32 + 8, 16];
+/// The number of rounds after a sleep in which receives may wait for another submission. It covers the tasks that one
+/// request passes through.
+const MAX_DEFERRING_ROUNDS: u32 = 5;
 
 /// One thread's io_uring instance.
 pub(super) struct Ring {
@@ -47,6 +50,10 @@ pub(super) struct Ring {
     wake_targets: BTreeMap<RawFd, Arc<WakeTarget>>,
     /// The descriptors of the wake-ups that may still be in the submission queue.
     unsubmitted_wake_ups: Vec<RawFd>,
+    /// The number of receives that have been pushed to the submission queue since the last submission.
+    unsubmitted_receives: usize,
+    /// The number of rounds since the core last waited in the kernel.
+    rounds_awake: u32,
     /// For each [`Kind`] of operation, how many are in flight and which are still waiting to be submitted.
     kinds: [KindQueue; 3],
     control: VecDeque<squeue::Entry>,
@@ -112,6 +119,8 @@ impl Ring {
             supports_wake_ups: probe.is_supported(opcode::MsgRingData::CODE),
             wake_targets: BTreeMap::new(),
             unsubmitted_wake_ups: Vec::new(),
+            unsubmitted_receives: 0,
+            rounds_awake: 0,
             kinds,
             control: VecDeque::new(),
             in_flight: 0,
@@ -195,6 +204,7 @@ impl Ring {
     fn push_limited(&mut self, kind: usize, entry: &squeue::Entry) -> bool {
         let pushed = self.kinds[kind].in_flight < self.kinds[kind].limit && self.push(entry, RESERVED_CONTROL_ENTRIES);
         self.kinds[kind].in_flight += usize::from(pushed);
+        self.unsubmitted_receives += usize::from(pushed && kind == Kind::Receive as usize);
         pushed
     }
 
@@ -218,6 +228,17 @@ impl Ring {
         if !self.control.is_empty() || !self.push(&entry, 0) {
             self.control.push_back(entry);
         }
+    }
+
+    /// Counts a round. Returns true if the core has just slept, and [`Ring::drive`] would only submit receives.
+    pub(super) fn may_defer_round(&mut self) -> bool {
+        self.rounds_awake = self.rounds_awake.saturating_add(1);
+        self.rounds_awake <= MAX_DEFERRING_ROUNDS
+            && self.unsubmitted_receives > 0
+            && self.ring.submission().len() == self.unsubmitted_receives
+            && self.ring.completion().is_empty()
+            && !self.kernel_has_completions()
+            && !self.can_submit_backlog()
     }
 
     /// Submits queued operations and reaps completions. The `io_uring_enter` system call is skipped if there is nothing
@@ -259,6 +280,7 @@ impl Ring {
         if queued == 0 && !force && !self.kernel_has_completions() {
             return (0, false);
         }
+        self.unsubmitted_receives = 0;
         loop {
             // SAFETY: no argument is passed, and all memory that the queued entries point to is valid (see `push`).
             let result = unsafe {
@@ -286,6 +308,8 @@ impl Ring {
         }
         assert!(self.in_flight > 0, "a sleeping core needs an operation in flight to wake it");
         let queued = self.ring.submission().len() as u32;
+        self.unsubmitted_receives = 0;
+        self.rounds_awake = 0;
         // SAFETY: no argument is passed, and all memory that the queued entries point to is valid (see `push`).
         let result =
             unsafe { self.ring.submitter().enter::<libc::sigset_t>(queued, 1, EnterFlags::GETEVENTS.bits(), None) };

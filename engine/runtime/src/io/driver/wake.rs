@@ -51,7 +51,7 @@ impl WakeTarget {
 
 impl Driver {
     /// Sends this thread's wake-ups through this driver, and receives those for `own` in it. The caller must call
-    /// [`Driver::drive`] in every round, until it calls [`Driver::stop_sending_wake_ups`].
+    /// [`Driver::drive`] in every round that it may not defer, until it calls [`Driver::stop_sending_wake_ups`].
     pub(in crate::io) fn start_sending_wake_ups(&self, own: &WakeTarget) {
         if let Some(ring) = self.ring_descriptor() {
             own.ring.get_or_init(|| ring);

@@ -46,7 +46,10 @@ pub(super) async fn run_reactor(core: Rc<Core>) {
             round = 0;
         }
         core.remote_waker.wake_queued(&mut spare);
-        core.driver.drive(false);
+        // A task outside the foreground class may run for a whole time slice.
+        if !core.driver.may_defer_round() || task::runnable().outside_foreground > 0 {
+            core.driver.drive(false);
+        }
         core.timers.begin_round();
         if round == 0 || core.timers.is_deadline_near() {
             core.timers.fire();

@@ -20,6 +20,7 @@ use super::activity::Activity;
 use super::disk::{Disk, Inode};
 use super::faults::{Coverage, FaultClass, Faults};
 use super::files::DiskOperation;
+use super::gray::{Cycle, GrayFaults};
 use super::net::Net;
 use super::random::Random;
 use super::{CrashKind, NodeId};
@@ -96,10 +97,12 @@ struct Tasks {
 pub(super) enum Event {
     Timer(Sender<()>),
     Disk(u64),
+    Send { connection: u64, pipe: usize },
     Arrival { connection: u64, pipe: usize },
     Connect(super::net::Connecting),
     MailboxDelivery { node: usize, incarnation: u32, from: usize, to: usize, inbox: Arc<dyn AnyInbox> },
     Crash { node: usize, incarnation: u32, kind: CrashKind },
+    Pause { node: usize, cycle: Cycle },
     Resume { node: usize, incarnation: u32 },
     Heal(Vec<(usize, usize)>),
     PeriodicFaults,
@@ -143,6 +146,7 @@ pub(super) struct Machine {
     pub(super) clock_offset_ms: i64,
     pub(super) random: Random,
     pub(super) activity: Activity,
+    pub(super) gray: GrayFaults,
 }
 
 /// A test callback that the simulator calls at a fixed interval of virtual time, between task polls and events.
@@ -296,6 +300,7 @@ impl Sim {
             clock_offset_ms: 0,
             random: Random::stream(self.seed, 0x1000 + node as u64),
             activity: Activity::default(),
+            gray: GrayFaults::default(),
         });
         self.disks.borrow_mut().push(Disk::new(Random::stream(self.seed, 0x2000 + node as u64)));
         node
@@ -510,6 +515,7 @@ impl Sim {
         match event {
             Event::Timer(done) => done.send(()),
             Event::Disk(operation) => self.complete_disk(operation),
+            Event::Send { connection, pipe } => self.send_queued(connection, pipe),
             Event::Arrival { connection, pipe } => self.arrive(connection, pipe),
             Event::Connect(connecting) => self.finish_connect(connecting),
             Event::MailboxDelivery { node, incarnation, from, to, inbox } => {
@@ -527,6 +533,7 @@ impl Sim {
                     self.end_process(node, Some(kind));
                 }
             }
+            Event::Pause { node, cycle } => self.repeat_pause(node, cycle),
             Event::Resume { node, incarnation } => self.resume(node, incarnation),
             Event::Heal(links) => self.heal_links(&links),
             Event::PeriodicFaults => {

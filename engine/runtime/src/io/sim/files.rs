@@ -290,6 +290,15 @@ impl Target {
         }
     }
 
+    /// Returns true if the operation ends with a flush of the device.
+    fn flushes(&self) -> bool {
+        matches!(
+            self,
+            Target::File(_, FileAction::Sync { .. } | FileAction::Write { durability: WriteDurability::Durable, .. })
+                | Target::Path(PathAction::SyncDir { .. })
+        )
+    }
+
     /// Returns how long this operation waits for a hanging `disk` if it is submitted at `now`, in nanoseconds.
     fn hang_ns(&self, disk: &Disk, now: u64) -> u64 {
         if let (Target::File(file, _), Some((inode, until))) = (self, disk.hung_file)
@@ -340,12 +349,13 @@ impl Sim {
             };
             self.trace_event(8, id, size as u64);
             let planned = self.disks.borrow_mut()[node].count_operation();
+            let gray_ns = self.machines.borrow_mut()[node].gray.delay_operation(self.now(), on.flushes());
             let hang_ns = on.hang_ns(&self.disks.borrow()[node], self.now());
             let disk = &mut self.disks.borrow_mut()[node];
             let now = crate::io::Instant(self.now());
             let access_ns = on.access(disk).and_then(|(inode, access)| disk.access_time(now, inode, access));
             operations.insert(id, DiskOperation { node, on, planned });
-            (id, removal_ns + hang_ns, access_ns)
+            (id, removal_ns + hang_ns + gray_ns, access_ns)
         };
         let delay = self.disk_delay(node, access_ns) + extra_ns;
         self.schedule(delay, Event::Disk(id));

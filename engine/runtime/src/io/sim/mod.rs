@@ -12,6 +12,7 @@ mod disk;
 mod executor;
 mod faults;
 mod files;
+mod gray;
 mod net;
 mod pages;
 mod profile;
@@ -35,7 +36,7 @@ pub use disk::CorruptRange;
 use executor::{Event, Sim, Task, WALL_CLOCK_ORIGIN_MS, Watcher, address_of, nanoseconds};
 pub use faults::{Coverage, FaultClass, Faults, PathFilter};
 pub use files::SimFile;
-pub use net::{DetachedSimStream, SimListener, SimStream};
+pub use net::{DetachedSimStream, LinkFault, SimListener, SimStream};
 pub use profile::DiskProfile;
 
 use super::local::oneshot;

@@ -2,10 +2,12 @@
 //!
 //! A connection consists of two pipes, one per direction. Written data is split into chunks that arrive after a seeded
 //! delay. A pipe buffers a limited number of bytes, and writes wait while it is full. A blocked link holds back its
-//! traffic until it is healed.
+//! traffic until it is healed. [`impaired`] has the links that are only slow or lossy.
 //!
 //! As with io_uring, a submitted read or write continues when its future is dropped, so the bytes that such a read
 //! receives are lost.
+
+mod impaired;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
@@ -15,6 +17,8 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
 
+pub use self::impaired::LinkFault;
+use self::impaired::{Impairment, SendQueue};
 use super::executor::{Event, SharedSignals, Sim, address_of, lock};
 use super::faults::FaultClass;
 use super::random::Random;
@@ -27,6 +31,8 @@ use crate::io::zero_copy::PinnedSend;
 const BACKLOG: usize = 128;
 /// Timeout for connecting to an unreachable node, in nanoseconds (10 s).
 const CONNECT_TIMEOUT: u64 = 10_000_000_000;
+/// The delay before a lost SYN is sent again, in nanoseconds.
+const SYN_TIMEOUT: u64 = 1_000_000_000;
 const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 
 type ReadResult = (io::Result<usize>, BytesMut);
@@ -41,6 +47,7 @@ enum Item {
 
 /// One direction of a connection.
 struct Pipe {
+    unsent: SendQueue,
     in_flight: VecDeque<Item>,
     arrived: VecDeque<Bytes>,
     /// Number of bytes that the sender has written and the receiver has not yet read, including those still in transit.
@@ -71,6 +78,13 @@ struct Connection {
     pipes: [Pipe; 2],
 }
 
+impl Connection {
+    /// Returns the nodes (from, to) of one direction.
+    fn link(&self, pipe_index: usize) -> (usize, usize) {
+        (self.ends[pipe_index].node, self.ends[1 - pipe_index].node)
+    }
+}
+
 struct Listening {
     node: usize,
     core: usize,
@@ -99,6 +113,7 @@ pub(super) struct Net {
     listeners: BTreeMap<u64, Listening>,
     blocked_links: BTreeSet<(usize, usize)>,
     slow_links: BTreeMap<(usize, usize), SlowLink>,
+    impaired_links: BTreeMap<(usize, usize), Impairment>,
     next: u64,
     next_port: u16,
     random: Random,
@@ -111,6 +126,7 @@ impl Net {
             listeners: BTreeMap::new(),
             blocked_links: BTreeSet::new(),
             slow_links: BTreeMap::new(),
+            impaired_links: BTreeMap::new(),
             next: 0,
             next_port: FIRST_EPHEMERAL_PORT,
             random,
@@ -155,6 +171,7 @@ impl Net {
 impl Pipe {
     fn new(window: usize) -> Pipe {
         Pipe {
+            unsent: SendQueue::default(),
             in_flight: VecDeque::new(),
             arrived: VecDeque::new(),
             buffered: 0,
@@ -281,7 +298,8 @@ impl SimStream {
     /// Returns the number of incoming bytes not yet read; see [`crate::io::Stream::unread_bytes`].
     pub(crate) fn unread_bytes(&self) -> usize {
         let net = self.0.io.sim.net.borrow();
-        net.connections.get(&self.0.connection).map_or(0, |both| both.pipes[1 - self.0.side].buffered)
+        let incoming = net.connections.get(&self.0.connection).map(|both| &both.pipes[1 - self.0.side]);
+        incoming.map_or(0, |pipe| pipe.buffered - pipe.unsent.bytes.len())
     }
 
     /// Releases the connection for a move to another core; see [`crate::io::Stream::detach`].
@@ -364,7 +382,8 @@ impl SimIo {
         let (done, result) = oneshot();
         let deadline = self.sim.now() + CONNECT_TIMEOUT;
         self.sim.machines.borrow_mut()[self.node].activity.connects += 1;
-        let delay = self.sim.network_delay();
+        let extra_ns = self.sim.net.borrow().extra_round_trip_ns(self.node, node);
+        let delay = self.sim.network_delay() + extra_ns;
         self.sim.schedule(delay, Event::Connect(Connecting { io: self.clone(), to: address, node, deadline, done }));
         match result.await {
             Some(result) => result,
@@ -407,10 +426,11 @@ impl Sim {
             let net = self.net.borrow();
             net.blocked_links.contains(&(io.node, node)) || net.blocked_links.contains(&(node, io.node))
         };
-        if is_partitioned {
+        let is_lost = self.net.borrow_mut().loses_handshake(io.node, node);
+        if is_partitioned || is_lost {
             if self.now() < deadline {
                 let connecting = Connecting { io, to, node, deadline, done };
-                self.schedule(100_000_000, Event::Connect(connecting));
+                self.schedule(if is_lost { SYN_TIMEOUT } else { 100_000_000 }, Event::Connect(connecting));
             } else {
                 done.send(Err(os_error(libc::ETIMEDOUT)));
             }
@@ -527,10 +547,12 @@ impl Sim {
         let chunking = self.faults.borrow().chunking;
         loop {
             let mut net = self.net.borrow_mut();
-            let Net { connections, random, .. } = &mut *net;
+            let Net { connections, impaired_links, random, .. } = &mut *net;
             let Some(connection) = connections.get_mut(&id) else { return };
+            let impairment = impaired_links.get(&connection.link(pipe_index));
             let pipe = &mut connection.pipes[pipe_index];
-            let mut capacity = pipe.window.saturating_sub(pipe.buffered);
+            let window = pipe.window.max(impairment.map_or(0, Impairment::min_window));
+            let mut capacity = window.saturating_sub(pipe.buffered);
             if capacity == 0 {
                 return;
             }
@@ -554,29 +576,48 @@ impl Sim {
                 taken += len;
             }
             pipe.buffered += taken;
-            drop(net);
-            for piece in pieces {
-                self.transmit(id, pipe_index, Item::Data(piece));
+            if impairment.is_some() {
+                pieces.iter().for_each(|piece| pipe.unsent.bytes.extend_from_slice(piece));
+                drop(net);
+                self.send_queued(id, pipe_index);
+            } else {
+                drop(net);
+                for piece in pieces {
+                    self.transmit_at(id, pipe_index, Item::Data(piece), self.now());
+                }
             }
             done.send((Ok(taken), chunks));
         }
     }
 
-    /// Sends `item` in one direction of simulated connection `id`. It arrives after a random delay, but never before
-    /// items sent earlier.
-    fn transmit(&self, id: u64, pipe_index: usize, item: Item) {
+    /// Sends the end of a stream, which follows the unsent bytes, or a reset, which discards them.
+    fn transmit_final(&self, id: u64, pipe_index: usize, item: Item) {
+        if let Some(connection) = self.net.borrow_mut().connections.get_mut(&id) {
+            let pipe = &mut connection.pipes[pipe_index];
+            if matches!(item, Item::End) && !pipe.unsent.bytes.is_empty() {
+                pipe.unsent.has_end = true;
+                return;
+            }
+            pipe.buffered -= pipe.unsent.clear();
+        }
+        self.transmit_at(id, pipe_index, item, self.now());
+    }
+
+    /// Sends `item` in one direction of simulated connection `id`. It arrives a random delay after `sent_at`, but never
+    /// before items sent earlier.
+    fn transmit_at(&self, id: u64, pipe_index: usize, item: Item, mut sent_at: u64) {
         let delay = self.network_delay();
         let mut net = self.net.borrow_mut();
-        let Net { connections, slow_links, .. } = &mut *net;
+        let Net { connections, slow_links, impaired_links, .. } = &mut *net;
         let Some(connection) = connections.get_mut(&id) else { return };
-        let link = (connection.ends[pipe_index].node, connection.ends[1 - pipe_index].node);
-        let mut sent_at = self.now();
+        let link = connection.link(pipe_index);
+        let latency_ns = impaired_links.get(&link).map_or(0, Impairment::latency_ns);
         if let (Some(slow), Item::Data(bytes)) = (slow_links.get_mut(&link), &item) {
             slow.idle_at = slow.idle_at.max(sent_at) + bytes.len() as u64 * 1_000_000_000 / slow.bytes_per_second;
             sent_at = slow.idle_at;
         }
         let pipe = &mut connection.pipes[pipe_index];
-        pipe.last_arrival = pipe.last_arrival.max(sent_at + delay);
+        pipe.last_arrival = pipe.last_arrival.max(sent_at + delay + latency_ns);
         pipe.in_flight.push_back(item);
         self.schedule_at(pipe.last_arrival, Event::Arrival { connection: id, pipe: pipe_index });
     }
@@ -586,7 +627,7 @@ impl Sim {
             let mut net = self.net.borrow_mut();
             let Net { connections, blocked_links, .. } = &mut *net;
             let Some(connection) = connections.get_mut(&id) else { return };
-            let link = (connection.ends[pipe_index].node, connection.ends[1 - pipe_index].node);
+            let link = connection.link(pipe_index);
             let pipe = &mut connection.pipes[pipe_index];
             if blocked_links.contains(&link) {
                 pipe.held_back += 1;
@@ -628,7 +669,7 @@ impl Sim {
             false => self.pump_writers(id, pipe_index),
         }
         if is_closed {
-            self.transmit(id, 1 - pipe_index, Item::Reset);
+            self.transmit_final(id, 1 - pipe_index, Item::Reset);
         }
     }
 
@@ -699,7 +740,7 @@ impl Sim {
                 return;
             }
         }
-        self.transmit(id, side, Item::End);
+        self.transmit_final(id, side, Item::End);
         self.pump_readers(id, 1 - side);
     }
 
@@ -732,7 +773,7 @@ impl Sim {
         }
         drop(dropped);
         if let Some(final_item) = final_item {
-            self.transmit(id, side, final_item);
+            self.transmit_final(id, side, final_item);
         }
     }
 
@@ -764,7 +805,7 @@ impl Sim {
                     pipe.last_arrival = pipe.last_arrival.max(self.now() + pause);
                 }
             }
-            self.transmit(id, side, Item::Reset);
+            self.transmit_final(id, side, Item::Reset);
             self.close_stream(id, side);
         }
     }
@@ -778,7 +819,7 @@ impl Sim {
         }
         for (id, connection) in connections {
             for pipe in 0..2 {
-                let link = (connection.ends[pipe].node, connection.ends[1 - pipe].node);
+                let link = connection.link(pipe);
                 if !blocked_links.contains(&link) {
                     let held_back = std::mem::take(&mut connection.pipes[pipe].held_back);
                     released.extend(std::iter::repeat_n((*id, pipe), held_back));
@@ -820,6 +861,7 @@ impl Pipe {
     /// Discards the data that was sent in this direction of the connection but has not arrived yet. The simulator
     /// events scheduled to deliver it then do nothing.
     fn drop_in_flight(&mut self) {
+        self.buffered -= self.unsent.clear();
         for item in self.in_flight.drain(..) {
             if let Item::Data(bytes) = item {
                 self.buffered -= bytes.len();

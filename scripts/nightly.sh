@@ -27,9 +27,9 @@ source scripts/lib/conda.sh
 export CARGO_INCREMENTAL=0 REQUIRE_IO_URING=1
 
 ALL_STEPS=(deny advisories models strict-tests release-scripts planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds
-  combined-seeds mirror-seeds schema-seeds large-failover requests http-requests http-api fuzz faults kill9 kill-streams
-  flink burrow mirror rolling mixed-cluster acl-ranges storms power-cut large-machines old-kernel aarch64 many-cpus
-  no-io-uring epoll log-cleanup cli explain avro-compatibility workflows deploy soak)
+  combined-seeds mirror-seeds schema-seeds gray-matrix large-failover requests http-requests http-api fuzz faults kill9
+  kill-streams flink burrow mirror rolling mixed-cluster acl-ranges storms power-cut large-machines old-kernel aarch64
+  many-cpus no-io-uring epoll log-cleanup cli explain avro-compatibility workflows deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -92,6 +92,7 @@ step_mirror_seeds() {
   SEEDS=${MIRROR_SEEDS:-500} cargo_test --test simulation -- mirror_takes_over mirror_survives random_bytes_in_responses
 }
 step_schema_seeds() { SEEDS=${SCHEMA_SEEDS:-300} cargo_test --test simulation -- registries_never_give; }
+step_gray_matrix() { cargo_test --test simulation -- replicated::gray:: --nocapture; }
 step_large_failover() { cargo_test --test simulation -- 300_000_partitions; }
 step_http_requests() {
   REQUESTS=${HTTP_REQUESTS:-10000} SEED=${SEED:-$RANDOM} \

@@ -155,6 +155,13 @@ const SCHEMAS: WorkloadSpec = WorkloadSpec {
     injects: any_but_corruption,
 };
 
+/// One sick node in a cluster with default settings, judged by latency and progress too.
+const GRAY: WorkloadSpec = WorkloadSpec {
+    run_seed: replicated::gray::run_seed,
+    min_acknowledged: 1_000,
+    injects: |class| matches!(class, FaultClass::Pause | FaultClass::PowerLoss),
+};
+
 /// The combined workload on a single node.
 const COMBINED_NODE: WorkloadSpec = WorkloadSpec { run_seed: replicated::combined::run_single_node, ..COMBINED };
 
@@ -261,6 +268,7 @@ seeded_tests!(mod cluster_seeds {
     mirror_takes_over_from_its_source: MIRRORED, 2;
     mirror_survives_its_worst_day: MIRROR_DISASTERS, 12;
     registries_never_give_an_id_two_schemas: SCHEMAS, 3;
+    gray_faults_delay_no_producer: GRAY, 3;
     corruption_on_one_replica_is_repaired: REPAIRS, 2;
     compacted_replicas_converge: COMPACTED, 6;
     cluster_recovers_after_force_standalone: UNSAFE_RECOVERY, 4;

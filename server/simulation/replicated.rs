@@ -11,6 +11,7 @@ pub(crate) mod combined;
 pub(crate) mod compacted;
 mod corruption;
 pub(crate) mod disk_limit;
+pub(crate) mod gray;
 mod known;
 mod lag;
 mod load;

@@ -276,6 +276,7 @@ impl<'a> ClusterRun<'a> {
             let waited = self.cluster.world.now().since(began);
             if waited > MAX_WAIT / 10 {
                 self.nemesis.stop_random_faults();
+                self.nemesis.shorten_degradation();
             }
             assert!(waited < MAX_WAIT, "no progress without faults: {description}. {}", self.nemesis.describe_state());
             self.nemesis.heal();
@@ -326,6 +327,9 @@ impl<'a> ClusterRun<'a> {
         while self.nemesis.faults < end {
             self.seed.inject_store_fault(self.cluster);
             self.note_broker_evidence();
+            if self.seed.has(Feature::GrayFaults) && self.seed.rng.one_in(8) {
+                self.nemesis.inject_gray_fault();
+            }
             self.nemesis.inject_fault();
         }
     }
@@ -396,6 +400,7 @@ impl<'a> ClusterRun<'a> {
         let has_done = |name: &str| self.nemesis.tally.contains_key(name);
         let evidence = [
             (Feature::DiskReplacement, has_done("lost disks") || has_done("restored disks")),
+            (Feature::GrayFaults, has_done("gray faults")),
             (Feature::Upgrade, has_done("upgrades")),
             (Feature::Shortages, coverage.count(FaultClass::NoDescriptors) + coverage.count(FaultClass::NoMemory) > 0),
         ];

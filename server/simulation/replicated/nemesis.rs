@@ -1,19 +1,25 @@
-//! The nemesis injects machine-level faults into a cluster: crashes, pauses, network partitions, stalled segments, and
-//! full, lost or restored disks.
+//! The nemesis injects machine-level faults into a cluster: crashes, pauses, network partitions, stalled segments,
+//! gray faults, and full, lost or restored disks.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
+use engine_metadata::metadata::degraded::{AUTO_DEGRADE, BrokerCondition};
 use engine_runtime::io::Class;
 use engine_runtime::io::sim::{CrashKind, Faults};
 use testkit::TestRng;
 
-use super::load::Clients;
+use super::gray::{GrayFault, verdicts};
+use super::load::{self, Clients};
 use super::ms;
+use super::scripted::BROKER_RESOURCE;
 use super::versions::Builds;
 use crate::cluster::{Broker, Cluster};
 
 const STALL_STREAM: u64 = 0x7374_616c;
+/// The longest rest of a verdict that the operator waits for. Relapses extend a verdict to half an hour.
+const MAX_AWAITED_VERDICT: Duration = Duration::from_secs(60);
 
 pub(super) struct Nemesis<'a> {
     cluster: &'a Cluster,
@@ -144,6 +150,49 @@ impl<'a> Nemesis<'a> {
         }
     }
 
+    /// Makes one of several brokers sick, for long enough that the controller may degrade it. The fault lasts until the
+    /// next [`Nemesis::heal`], so it overlaps the following faults.
+    pub(super) fn inject_gray_fault(&mut self) {
+        self.heal();
+        self.start_all();
+        let brokers = self.cluster.brokers();
+        let sick = self.rng.pick(brokers);
+        let peers = Vec::from_iter(brokers.iter().map(|it| it.broker).filter(|node| *node != sick.broker));
+        GrayFault::choose(&mut self.rng).begin(sick, &peers);
+        *self.tally.entry("gray faults").or_default() += 1;
+        self.faults += 1;
+        for _ in 0..14 {
+            self.cluster.world.run_for(ms(1_000));
+            if self.has_degraded_broker() {
+                *self.tally.entry("gray faults with a degraded broker").or_default() += 1;
+                break;
+            }
+        }
+    }
+
+    /// Returns true if the controller has degraded a broker, according to the metadata of any running broker.
+    fn has_degraded_broker(&self) -> bool {
+        let mut images = self.cluster.brokers().iter().filter_map(Broker::image);
+        images.any(|image| image.conditions.values().any(|it| matches!(it, BrokerCondition::Slow(_))))
+    }
+
+    /// Acts as an operator who needs a degraded broker back, and turns the automatic degradation off. In every third
+    /// seed, the operator waits for a short verdict to end instead. Call this repeatedly, because a request may fail.
+    pub(super) fn shorten_degradation(&self) {
+        if !self.has_degraded_broker() {
+            return;
+        }
+        let is_short = self.cluster.brokers().iter().flat_map(verdicts).all(|it| it.recovers_in <= MAX_AWAITED_VERDICT);
+        if is_short && self.cluster.world.seed() % 3 == 1 {
+            return;
+        }
+        let clients = self.clients.clone();
+        self.cluster.world.block_on(self.cluster.clients, move |io| async move {
+            let mut router = clients.router(io, 0);
+            load::set_config(&mut router, BROKER_RESOURCE, "", AUTO_DEGRADE, "false").await.ok();
+        });
+    }
+
     /// Stalls the newest segment of one replica for up to four seconds, beside the next fault.
     fn stall_segment(&mut self) {
         let node = self.stall_rng.pick(self.cluster.brokers()).broker;
@@ -164,8 +213,7 @@ impl<'a> Nemesis<'a> {
     }
 
     pub(super) fn heal(&self) {
-        self.cluster.world.heal();
-        self.cluster.brokers().iter().for_each(Broker::restore_disk_space);
+        GrayFault::end(self.cluster.brokers());
     }
 
     pub(super) fn start_all(&mut self) {
@@ -213,7 +261,8 @@ impl<'a> Nemesis<'a> {
         self.cluster.world.set_faults(Faults::none());
     }
 
-    /// Stops faults and clients, then waits until all requests have completed and all replicas are in sync.
+    /// Stops faults and clients, then waits until all requests have completed, no broker is degraded and all replicas
+    /// are in sync.
     pub(super) fn quiesce(&mut self) {
         self.stop_random_faults();
         self.clients.stop();
@@ -223,9 +272,14 @@ impl<'a> Nemesis<'a> {
         }
         // An earlier fault can still stop a broker several seconds later.
         let (began, mut stable_seconds) = (self.cluster.world.now(), 0);
-        while stable_seconds < 6 || !self.clients.have_stopped() || !self.is_in_sync() {
+        let mut verdict_time = Duration::ZERO;
+        while stable_seconds < 6 || !self.clients.have_stopped() || self.has_degraded_broker() || !self.is_in_sync() {
+            if self.has_degraded_broker() {
+                verdict_time = MAX_AWAITED_VERDICT;
+                self.shorten_degradation();
+            }
             assert!(
-                self.cluster.world.now().since(began) < self.clients.recovery_time(ms(120_000)),
+                self.cluster.world.now().since(began) < self.clients.recovery_time(ms(120_000)) + verdict_time,
                 "the cluster did not recover after faults stopped: {}",
                 self.describe_state()
             );
@@ -248,7 +302,9 @@ impl<'a> Nemesis<'a> {
                 .collect::<Vec<_>>()
         });
         let ready: Vec<bool> = self.cluster.brokers().iter().map(Broker::is_ready).collect();
-        format!("{} clients running, brokers ready: {ready:?}, {}", self.clients.running.get(), observed.join("; "))
+        let slow = self.cluster.brokers().iter().flat_map(verdicts).next();
+        let running = self.clients.running.get();
+        format!("{running} clients running, brokers ready: {ready:?}, slow broker: {slow:?}, {}", observed.join("; "))
     }
 }
 

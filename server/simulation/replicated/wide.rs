@@ -154,6 +154,10 @@ impl Wide {
         self.0.world.run_for(HANG_TIME - ms(15_000));
         assert_eq!(epochs(), before, "leadership must not rotate");
         self.0.world.run_for(ms(20_000));
+        // A degraded broker must first be healthy for some time.
+        if self.0.image().is_some_and(|image| !image.conditions.is_empty()) {
+            self.0.world.run_for(ms(55_000));
+        }
         assert!(self.partitions().iter().all(|partition| partition.isr.len() == partition.replicas.len()));
     }
 }

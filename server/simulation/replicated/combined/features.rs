@@ -82,16 +82,19 @@ features! {
     Shortages,
     /// A schema registry has acknowledged a registration.
     Schemas,
+    /// A broker has had a slow disk, periodic pauses or a bad link.
+    GrayFaults,
 }
 
 /// The features that need more than one broker.
-const CLUSTER_FEATURES: [Feature; 6] = [
+const CLUSTER_FEATURES: [Feature; 7] = [
     Feature::Reassignment,
     Feature::Drain,
     Feature::Decommission,
     Feature::Rebalancing,
     Feature::AutomaticRebalancing,
     Feature::DiskReplacement,
+    Feature::GrayFaults,
 ];
 
 /// The features that one seed has switched on.

@@ -107,6 +107,9 @@ impl Pair<'_> {
                 run.seed.heal_store();
                 run.nemesis.heal();
                 run.nemesis.start_all();
+                if world.now().since(began) > MAX_WAIT / 10 {
+                    run.nemesis.shorten_degradation();
+                }
             }
             world.run_for(ms(250));
         }

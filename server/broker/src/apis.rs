@@ -14,7 +14,7 @@ pub(crate) enum Execution {
     Pipelined,
     /// The connection goes on as soon as the handler reports that the request is on its way to the coordinator.
     Ordered,
-    /// The handler has its own task, because it may wait for records.
+    /// The handler may wait for records. It runs in the connection's writer if that is idle, or else in its own task.
     AwaitsRecords,
     /// The handler has its own task, because it may wait for the requests of other group members.
     AwaitsMembers,

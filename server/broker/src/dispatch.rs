@@ -9,8 +9,8 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_runtime::io::Class;
 use engine_runtime::io::local::{self, Notify, Receiver};
+use engine_runtime::io::{Class, LocalFuture};
 use engine_runtime::memory::{Class as Memory, Reservation};
 use futures_lite::future;
 use wire::protocol::ApiKey;
@@ -32,6 +32,9 @@ pub enum PendingResponse {
     Produce(produce::InFlightProduce),
     /// A separate task will deliver the response.
     Task(Receiver<Response>),
+    /// The handler runs in the task that awaits [`PendingResponse::response`]. That task must not do other work until
+    /// the response is ready, because the handler may hold memory for which other requests wait.
+    Handler(LocalFuture<'static, Response>),
 }
 
 impl PendingResponse {
@@ -41,7 +44,7 @@ impl PendingResponse {
     pub fn throttle(&self) -> Duration {
         match self {
             PendingResponse::Produce(in_flight) => in_flight.throttle_time(),
-            PendingResponse::Ready(_) | PendingResponse::Task(_) => Duration::ZERO,
+            PendingResponse::Ready(_) | PendingResponse::Task(_) | PendingResponse::Handler(_) => Duration::ZERO,
         }
     }
 
@@ -52,8 +55,8 @@ impl PendingResponse {
         let mut copied = 0;
         match self {
             PendingResponse::Ready(response) => copied = response.as_mut().map_or(0, Response::copy_out),
-            // Produce responses are small.
-            PendingResponse::Produce(_) => {}
+            // Produce responses are small, and a handler has no response yet.
+            PendingResponse::Produce(_) | PendingResponse::Handler(_) => {}
             PendingResponse::Task(receiver) => receiver.modify(|response| copied = response.copy_out()),
         }
         copied
@@ -64,7 +67,7 @@ impl PendingResponse {
         let mut holds = false;
         match self {
             PendingResponse::Ready(response) => holds = response.as_ref().is_some_and(|response| response.holds(class)),
-            PendingResponse::Produce(_) => {}
+            PendingResponse::Produce(_) | PendingResponse::Handler(_) => {}
             PendingResponse::Task(receiver) => receiver.modify(|response| holds = response.holds(class)),
         }
         holds
@@ -80,6 +83,7 @@ impl PendingResponse {
             PendingResponse::Ready(response) => response.take().expect("a response is taken only once"),
             PendingResponse::Produce(in_flight) => in_flight.response().await,
             PendingResponse::Task(receiver) => receiver.await.unwrap_or_else(Response::close_connection),
+            PendingResponse::Handler(handler) => handler.await,
         }
     }
 }
@@ -89,17 +93,23 @@ impl PendingResponse {
 /// other request is complete. A Produce notifies
 /// `produced` when it completes.
 ///
+/// With `is_writer_idle`, the connection's writer runs a Fetch or ShareFetch itself, which saves a task.
+///
 /// # Errors
 /// If the connection must be closed.
 pub async fn start(
     broker: &Rc<Broker>,
     context: RequestContext,
     produced: &Notify,
+    is_writer_idle: bool,
 ) -> Result<PendingResponse, ConnectionError> {
     match context.api.execution() {
         Execution::Pipelined => {
             reserve_estimate(broker, &context).await?;
             return Ok(PendingResponse::Produce(Box::pin(produce::start(broker, context, produced)).await?));
+        }
+        Execution::AwaitsRecords if is_writer_idle => {
+            return Ok(PendingResponse::Handler(boxed_handler(broker.clone(), context)));
         }
         Execution::AwaitsRecords | Execution::AwaitsMembers => return Ok(spawn(broker, context)),
         Execution::Ordered => {
@@ -224,6 +234,14 @@ fn serve<'c>(
         };
     }
     with_api_table!(call_handler)
+}
+
+/// Returns the work of [`spawn`], for an existing task.
+fn boxed_handler(broker: Rc<Broker>, context: RequestContext) -> LocalFuture<'static, Response> {
+    Box::pin(async move {
+        let served = serve_in_task(&broker, &context).await;
+        response_or_close(&broker, &context, served)
+    })
 }
 
 /// Spawns a task to handle the request. Used for requests that may wait for other clients, such as Fetch or JoinGroup.

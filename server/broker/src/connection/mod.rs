@@ -320,10 +320,15 @@ impl Connection {
             Some(authenticator) => Box::pin(authenticator.reply(broker, &context))
                 .await
                 .map(|response| PendingResponse::Ready(Some(response))),
-            None => dispatch::start(broker, context, &self.changed).await,
+            None => dispatch::start(broker, context, &self.changed, self.is_writer_idle()).await,
         };
         self.push(pending.map_err(CloseReason::Rejected)?, bytes);
         Ok(())
+    }
+
+    /// Returns true if the writer task has no response to wait for or to write, and so takes the next request at once.
+    fn is_writer_idle(&self) -> bool {
+        self.window.borrow().in_flight == 0 && self.writing_since.get().is_none()
     }
 
     /// Adds a started request of `bytes` bytes to the requests in flight.

@@ -389,7 +389,7 @@ impl RequestContext {
     ) -> Result<Response, ConnectionError> {
         let mut encoder = Encoder::frame();
         let throttle = self.encode(&mut encoder, response, version);
-        let mut chunks = SmallVec::<[Bytes; 1]>::new();
+        let mut chunks = SmallVec::<[Bytes; 1]>::with_capacity(encoder.max_chunks());
         encoder.finish_with(|chunk| chunks.push(chunk))?;
         let memory = match self.api_key {
             ApiKey::Fetch | ApiKey::ShareFetch => chunks.iter().map(Bytes::len).sum(),

@@ -113,9 +113,15 @@ impl Encoder {
         self.i32(if self.throttle_time_ms > 0 { time_ms.max(self.throttle_time_ms) } else { time_ms });
     }
 
+    /// Returns an upper limit on the number of chunks in the output so far.
+    #[inline]
+    pub fn max_chunks(&self) -> usize {
+        2 * self.spliced.len() + 1
+    }
+
     /// Returns the output as an ordered list of chunks, or the first encoding error.
     pub fn finish(self) -> Result<Vec<Bytes>, EncodeError> {
-        let mut chunks = Vec::with_capacity(2 * self.spliced.len() + 1);
+        let mut chunks = Vec::with_capacity(self.max_chunks());
         self.finish_with(|chunk| chunks.push(chunk))?;
         Ok(chunks)
     }

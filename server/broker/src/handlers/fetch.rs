@@ -26,6 +26,7 @@ use engine_runtime::io::{Instant, YieldBudget};
 use engine_storage::shard::message::{
     PartitionId, Parts, Read, ReadFrom, ReadPart, ReadPositions, Reply, Request, Watcher,
 };
+use smallvec::SmallVec;
 use wire::protocol::messages::fetch::{
     AbortedTransaction, EpochEndOffset, FetchRequest, FetchResponse, FetchableTopicResponse, LeaderIdAndEpoch,
     PartitionData,
@@ -46,6 +47,8 @@ use crate::stats::topics::TrafficBuffer;
 
 /// Bytes of memory that a connection's remembered partitions take besides their entries.
 const KEPT_PARTITIONS_BYTES: usize = 1 << 10;
+/// Up to this many partitions are sorted without allocating a list of their keys.
+const MAX_SORTED_IN_PLACE: usize = 8;
 /// First Fetch version that may read from followers (KIP-392).
 const FOLLOWER_FETCH_VERSION: i16 = 11;
 /// First Fetch version that identifies topics by id.
@@ -263,8 +266,9 @@ struct InFlightFetch<'a> {
     mode: ReadMode,
     min_bytes: usize,
     max_bytes: usize,
-    /// One element for each marked partition that has been looked up, in the order of the response.
-    parts: Parts<PartitionFetch>,
+    /// One element for each marked partition that has been looked up, in the order of the response. There are often
+    /// two: the partition of the previous response, and the one with new records.
+    parts: SmallVec<[PartitionFetch; 2]>,
     /// Memory reserved for the records that were read.
     memory: RecordMemory,
 }
@@ -302,7 +306,7 @@ impl<'a> InFlightFetch<'a> {
             image,
             min_bytes: usize::try_from(request.min_bytes).unwrap_or(0).min(max_bytes),
             max_bytes,
-            parts: Parts::new(),
+            parts: SmallVec::new(),
             memory: RecordMemory::new(broker.core.memory_budget()),
         };
         in_flight.look_up_marked().await;
@@ -341,7 +345,9 @@ impl<'a> InFlightFetch<'a> {
             });
         }
         let position = |part: &PartitionFetch| subscription[part.slot].position();
-        if !self.parts.is_sorted_by_key(position) {
+        if self.parts.len() <= MAX_SORTED_IN_PLACE {
+            self.parts.sort_unstable_by_key(position);
+        } else if !self.parts.is_sorted_by_key(position) {
             self.parts.sort_by_cached_key(position);
         }
     }

@@ -214,7 +214,8 @@ impl SlowBrokerDetector {
         &self.verdict
     }
 
-    /// Returns the brokers that should be degraded: the first slow one, and the slow ones in its rack.
+    /// Returns the brokers that should be degraded: the first slow one, and the slow ones in its rack. A running broker
+    /// that an operator has degraded counts as the first.
     pub(crate) fn to_degrade(&self, image: &MetadataImage, settings: &Settings) -> BTreeMap<i32, SlowCause> {
         let is_candidate = |id: &i32| !image.conditions.contains_key(id) || degraded_for(image, *id).is_some();
         let current = self.brokers.iter().filter(|(id, it)| image.incarnation(**id) == Some(it.incarnation));
@@ -223,6 +224,8 @@ impl SlowBrokerDetector {
             || features::version(image) >= Version::V2 && image.broker_values(settings).boolean(AUTO_DEGRADE);
         let first = slow.clone().min_by_key(|(id, it)| (!image.is_degraded(*id), it.since));
         let Some((first, _)) = first.filter(|_| is_allowed()) else { return BTreeMap::new() };
+        let mut running = image.conditions.iter().filter(|(id, _)| !image.is_fenced(**id));
+        let first = running.find(|(_, it)| **it == BrokerCondition::LeavesIsr).map_or(first, |(id, _)| *id);
         let rack = |id: i32| image.brokers[&id].rack.as_ref();
         // A rack that has every broker is no failure domain.
         let has_racks = rack(first).is_some() && image.brokers.keys().any(|id| rack(*id) != rack(first));

@@ -37,10 +37,14 @@ impl MetadataImage {
         self.conditions.contains_key(&broker) || self.operations.is_drained(broker)
     }
 
-    /// Returns true if an ISR can count on `broker`: it is neither fenced, drained nor about to stop.
-    pub fn is_staying(&self, broker: i32) -> bool {
+    /// Returns true if the ISR of `state` can count on `broker`: it is neither fenced, drained nor about to stop. A
+    /// replica that a reassignment is adding does not count, because it may only replace another member.
+    pub fn is_staying(&self, state: &PartitionState, broker: i32) -> bool {
         let is_stopping = self.conditions.get(&broker) == Some(&BrokerCondition::Stopping);
-        !is_stopping && !self.is_fenced(broker) && !self.operations.is_drained(broker)
+        !is_stopping
+            && !self.is_fenced(broker)
+            && !self.operations.is_drained(broker)
+            && !state.adding.contains(&broker)
     }
 
     /// Returns true if `broker` is degraded, and no reassignment waits for it to join the ISR of `state`.
@@ -51,7 +55,25 @@ impl MetadataImage {
     /// Returns true if `broker` belongs outside the ISR of `state` because it is degraded. That needs as many other
     /// members that are staying as the minimum ISR size, and at least [`MIN_COPIES`].
     pub fn is_excluded_from_isr(&self, state: &PartitionState, min_isr: Option<usize>, broker: i32) -> bool {
-        let others = state.isr.iter().filter(|member| **member != broker && self.is_staying(**member));
+        let others = state.isr.iter().filter(|member| **member != broker && self.is_staying(state, **member));
         self.is_unwanted_in_isr(state, broker) && others.count() >= state.effective_min_isr(min_isr).max(MIN_COPIES)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+
+    #[test]
+    fn a_moving_replica_counts_as_one_copy() {
+        let mut image = MetadataImage::default();
+        image.brokers.extend((1..=3).map(|id| (id, Arc::default())));
+        image.conditions.insert(1, BrokerCondition::Slow(SlowCause::Disk));
+        let state = PartitionState::new(vec![1, 2, 3], vec![3, 2, 1]);
+        assert!(image.is_excluded_from_isr(&state, Some(1), 1));
+        let moving = PartitionState { adding: vec![2], removing: vec![3], ..state };
+        assert!(!image.is_excluded_from_isr(&moving, Some(1), 1));
     }
 }

@@ -44,7 +44,7 @@ pub(super) struct Leader {
     /// True if the partition allows unclean leader elections. A replica outside the ISR could then become leader
     /// without this leader being told.
     allows_unclean: bool,
-    /// False if this broker is fenced, drained or about to stop.
+    /// False if this broker is fenced, drained or about to stop, or if a reassignment is adding it.
     is_staying: bool,
     followers: Vec<Progress>,
     request: Option<PendingIsrChange>,
@@ -80,7 +80,7 @@ struct Progress {
     is_fenced: bool,
     is_in_isr: bool,
     is_in_elr: bool,
-    /// False if the follower's broker is fenced, drained or about to stop.
+    /// False if the follower's broker is fenced, drained or about to stop, or if a reassignment is adding it.
     is_staying: bool,
     /// True if a reassignment is adding the follower.
     is_adding: bool,
@@ -236,7 +236,7 @@ impl Leader {
                 is_fenced: image.is_fenced(broker),
                 is_in_isr: state.isr.contains(&broker),
                 is_in_elr: state.elr.contains(&broker),
-                is_staying: image.is_staying(broker),
+                is_staying: image.is_staying(state, broker),
                 is_adding: state.adding.contains(&broker),
                 is_unwanted: image.is_unwanted_in_isr(state, broker),
                 is_excluded: image.is_excluded_from_isr(state, min_insync_replicas, broker),
@@ -247,7 +247,7 @@ impl Leader {
             follower.trial.check(now, !follower.is_fenced && !follower.is_excluded);
             self.followers.push(follower);
         }
-        self.is_staying = image.is_staying(self.own.broker);
+        self.is_staying = image.is_staying(state, self.own.broker);
         self.partition_epoch = state.partition_epoch;
         self.min_isr = state.effective_min_isr(min_insync_replicas);
         self.allows_unclean = allows_unclean_election && state.replicas.len() > 1;

@@ -1,4 +1,3 @@
-
 use wire::protocol::Uuid;
 
 use super::*;

@@ -367,7 +367,7 @@ impl Leader {
     /// Returns the kind of backlog that the follower on `broker` has, if any.
     pub(super) fn backlog_of(&self, now: Instant, broker: i32) -> Option<Backlog> {
         let follower = self.followers.iter().find(|it| it.peer.broker == broker)?;
-        let is_returning = !follower.is_adding && follower.catch_up.may_finish(now);
+        let is_returning = !follower.is_adding && !follower.has_storage_error && follower.catch_up.may_finish(now);
         let kind = if is_returning { Backlog::Returning } else { Backlog::Other };
         (!follower.is_in_isr && !follower.lag.is_within(now, MIN_BACKLOG_AGE)).then_some(kind)
     }

@@ -171,3 +171,13 @@ fn a_leader_whose_data_reaches_no_follower_hands_over_before_it_shrinks() {
         assert_eq!(partition.run(110, [i64::MAX; 2]), Some(vec![requested]));
     }
 }
+
+#[test]
+fn a_follower_that_cannot_store_its_backlog_is_not_returning() {
+    for (has_storage_error, backlog) in [(false, Backlog::Returning), (true, Backlog::Other)] {
+        let mut partition = Partition::new(2);
+        partition.leader.followers[1].is_in_isr = false;
+        partition.leader.followers[1].has_storage_error = has_storage_error;
+        assert_eq!(partition.leader.backlog_of(partition.now, 3), Some(backlog));
+    }
+}

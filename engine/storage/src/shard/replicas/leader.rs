@@ -279,6 +279,11 @@ impl LogSender {
             queue.wait_non_empty().await;
             link.wait_for_capacity(self.links.send_bytes(link, CATCH_UP_READ_BYTES)).await;
             let Some(id) = queue.pop() else { continue };
+            // The urgent partitions must not queue behind one that waits for the window.
+            if std::ptr::eq(queue, &raw const link.urgent) && !self.is_awaited(link, id) {
+                link.catching_up.push(id);
+                continue;
+            }
             // A partition that has become throttled moves to the other queue at the next tick.
             if self.to_send(link, id).is_some_and(|due| due.throttles == Throttles::default()) {
                 self.send_piece(link, id, self.links.send_bytes(link, CATCH_UP_READ_BYTES)).await;

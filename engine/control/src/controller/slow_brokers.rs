@@ -185,7 +185,7 @@ impl SlowBrokerDetector {
                 *cause = [SlowCause::Pauses, SlowCause::Disk].into_iter().find(persists).unwrap_or(*cause);
             }
             let cause = *cause;
-            let delay = evidence.delay(id, cause);
+            let delay = evidence.own_delay(id, cause, &named);
             if history.was_fenced || now.since(history.reported_at) > MAX_SILENCE {
                 *healthy_since = now;
             } else if delay.total >= MAX_HEALTHY_DELAY {

@@ -51,6 +51,14 @@ impl<'a> Evidence<'a> {
         }
     }
 
+    /// Like [`Evidence::delay`], without the links to the brokers in `named`, which account for those delays.
+    pub(super) fn own_delay(&self, id: i32, cause: SlowCause, named: &BTreeSet<i32>) -> Delay {
+        if cause != SlowCause::Network {
+            return self.delay(id, cause);
+        }
+        self.links_of(id).filter(|(peer, _)| !named.contains(peer)).map(|(_, delay)| delay).max().unwrap_or_default()
+    }
+
     fn links_of(&self, id: i32) -> impl Iterator<Item = (i32, Delay)> {
         let links = self.links.iter().filter(move |(ends, _)| ends.contains(&id));
         links.map(move |([low, high], delay)| (if *low == id { *high } else { *low }, *delay))

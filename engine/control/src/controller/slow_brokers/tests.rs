@@ -178,3 +178,14 @@ fn only_a_second_fencing_for_missed_heartbeats_degrades_and_a_restart_ends_that(
     cluster.apply(MetadataRecord::RegisterBroker(Broker { id: 3, incarnation: Uuid([1; 16]), ..Broker::default() }));
     assert_eq!(cluster.run(1, healthy), []);
 }
+
+#[test]
+fn a_repaired_broker_recovers_while_another_one_delays_their_link() {
+    let pauses = |id, report: &mut HealthReport| {
+        slow_links(2)(id, report);
+        report.paused = SECOND / 2 * u32::from(id == 2);
+    };
+    let mut cluster = Cluster::new(6);
+    assert_eq!(cluster.run(10, slow_links(3)), [(3, SlowCause::Network)]);
+    assert_eq!(cluster.run(60, pauses), [(2, SlowCause::Pauses)]);
+}

@@ -31,8 +31,6 @@ const MAX_DOUBLINGS: u32 = 6;
 const STABLE_PERIOD: Duration = Duration::from_hours(1);
 /// A slow broker counts as healthy while its delay in the window is below this.
 const MAX_HEALTHY_DELAY: Duration = Duration::from_millis(400);
-/// A broker without a report for this long does not count as healthy.
-const MAX_SILENCE: Duration = Duration::from_secs(4);
 /// A broker without a report for this long is down, and no longer slow.
 const DOWN_AFTER: Duration = Duration::from_mins(1);
 /// Two fencings within this time make a broker slow.
@@ -95,7 +93,8 @@ impl History {
 
     fn on_fenced(&mut self, now: Instant) {
         self.fenced_at.push(now);
-        if self.fenced_at.len() > 1 {
+        // A broker of version 1 sends no reports, and could never recover.
+        if self.fenced_at.len() > 1 && self.reports.iter().next().is_some() {
             let has_paused = self.paused_at.is_some_and(|at| now.since(at) < FENCING_PERIOD);
             self.name(now, if has_paused { SlowCause::Pauses } else { SlowCause::Network });
         }
@@ -186,7 +185,8 @@ impl SlowBrokerDetector {
             }
             let cause = *cause;
             let delay = evidence.own_delay(id, cause, &named);
-            if history.was_fenced || now.since(history.reported_at) > MAX_SILENCE {
+            // Reports go with heartbeats, whose interval can be several seconds.
+            if history.was_fenced || now.since(history.reported_at) > WINDOW {
                 *healthy_since = now;
             } else if delay.total >= MAX_HEALTHY_DELAY {
                 *healthy_since = delay.last_at.max(*healthy_since);

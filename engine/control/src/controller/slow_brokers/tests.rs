@@ -189,3 +189,15 @@ fn a_repaired_broker_recovers_while_another_one_delays_their_link() {
     assert_eq!(cluster.run(10, slow_links(3)), [(3, SlowCause::Network)]);
     assert_eq!(cluster.run(60, pauses), [(2, SlowCause::Pauses)]);
 }
+
+#[test]
+fn a_broker_recovers_with_a_long_heartbeat_interval() {
+    let mut cluster = Cluster::new(3);
+    assert_eq!(cluster.run(10, slow_disks(&[3])).len(), 1);
+    for _ in 0..6 {
+        cluster.now = cluster.now + 5 * SECOND;
+        cluster.detector.evaluate(cluster.now);
+        cluster.run(1, healthy);
+    }
+    assert_eq!(cluster.returns, 1);
+}

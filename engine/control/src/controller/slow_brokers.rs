@@ -106,8 +106,8 @@ impl History {
 pub(crate) struct SlowBrokerDetector {
     brokers: BTreeMap<i32, History>,
     next_evaluation: Instant,
-    /// No broker is named before this time, because the last verdict has only moved the problem.
-    suspended_until: Instant,
+    /// No broker is named for a cause before its time, because the last verdict has only moved that problem.
+    suspended_until: BTreeMap<SlowCause, Instant>,
     verdict: Verdict,
 }
 
@@ -171,7 +171,9 @@ impl SlowBrokerDetector {
 
     fn judge(&mut self, now: Instant, evidence: &Evidence<'_>) {
         let named = self.brokers.iter().filter(|(_, it)| it.slowness.is_some()).map(|(id, _)| *id).collect();
-        if let Some((id, cause)) = evidence.find_slow(&named).filter(|_| now >= self.suspended_until) {
+        self.suspended_until.retain(|_, until| now < *until);
+        let mut causes = SlowCause::ALL.into_iter().filter(|cause| !self.suspended_until.contains_key(cause));
+        if let Some((id, cause)) = causes.find_map(|cause| Some((evidence.find_slow(cause, &named)?, cause))) {
             self.brokers.entry(id).or_default().name(now, cause);
         }
         self.verdict.slow.clear();
@@ -193,7 +195,7 @@ impl SlowBrokerDetector {
             }
             let recovers_in = (*healthy_since + hold).since(now);
             if evidence.is_widespread(id, cause) {
-                self.suspended_until = now + hold;
+                self.suspended_until.insert(cause, now + hold);
                 history.recover(now);
             } else if recovers_in.is_zero() || history.was_fenced && now.since(history.reported_at) > DOWN_AFTER {
                 history.recover(now);

@@ -92,22 +92,20 @@ impl<'a> Evidence<'a> {
         slow > 0 && 2 * slow >= others.len()
     }
 
-    /// Returns the broker that the evidence points to most, with the cause. The brokers in `named` and their links
+    /// Returns the broker that the evidence for `cause` points to most. The brokers in `named` and their links
     /// account for their own delays.
-    pub(super) fn find_slow(&self, named: &BTreeSet<i32>) -> Option<(i32, SlowCause)> {
-        SlowCause::ALL.into_iter().find_map(|cause| {
-            let slow_links = |id: i32| match cause {
-                SlowCause::Network => self.slow_peers(id).iter().filter(|peer| !named.contains(peer)).count(),
-                SlowCause::Pauses | SlowCause::Disk => 1,
-            };
-            let is_suspect = |id: &i32| self.delay(*id, cause).is_persistent && slow_links(*id) > 0;
-            let suspects = self.brokers.keys().copied().filter(|id| !named.contains(id)).filter(is_suspect);
-            let mut suspects = Vec::from_iter(suspects);
-            suspects.sort_by_cached_key(|id| (slow_links(*id), self.commit_wait(*id)));
-            // The peers of a broker with slow links are suspects too, and must not be named in its place.
-            let candidates = if cause == SlowCause::Network { 1 } else { suspects.len() };
-            suspects.into_iter().rev().take(candidates).find(|id| self.is_slow(*id, cause)).map(|id| (id, cause))
-        })
+    pub(super) fn find_slow(&self, cause: SlowCause, named: &BTreeSet<i32>) -> Option<i32> {
+        let slow_links = |id: i32| match cause {
+            SlowCause::Network => self.slow_peers(id).iter().filter(|peer| !named.contains(peer)).count(),
+            SlowCause::Pauses | SlowCause::Disk => 1,
+        };
+        let is_suspect = |id: &i32| self.delay(*id, cause).is_persistent && slow_links(*id) > 0;
+        let suspects = self.brokers.keys().copied().filter(|id| !named.contains(id)).filter(is_suspect);
+        let mut suspects = Vec::from_iter(suspects);
+        suspects.sort_by_cached_key(|id| (slow_links(*id), self.commit_wait(*id)));
+        // The peers of a broker with slow links are suspects too, and must not be named in its place.
+        let candidates = if cause == SlowCause::Network { 1 } else { suspects.len() };
+        suspects.into_iter().rev().take(candidates).find(|id| self.is_slow(*id, cause))
     }
 
     fn is_slow(&self, id: i32, cause: SlowCause) -> bool {

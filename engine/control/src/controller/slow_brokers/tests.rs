@@ -151,6 +151,7 @@ fn a_degradation_that_moves_the_problem_is_undone() {
     let mut cluster = Cluster::new(3);
     assert_eq!(cluster.run(10, slow_disks(&[3])).len(), 1);
     assert_eq!(cluster.run(8, slow_disks(&[2])), []);
+    assert_eq!(cluster.run(10, slow_links(1)), [(1, SlowCause::Network)], "other causes are still found");
 }
 
 #[test]

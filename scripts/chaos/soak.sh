@@ -4,7 +4,7 @@
 #   scripts/chaos/soak.sh [HOURS]      (2; fractions such as 0.05 are allowed)
 #   scripts/chaos/soak.sh --self-test  only verify that the checks can fail; every run does this first
 # A run of less than an hour reports the trends but does not check them. The first violation ends the run.
-# The last line is "soak: N passed, M failed". Needs root, for its own network namespaces.
+# The last line is "soak: N passed, M failed". Needs root, FUSE and loop devices.
 #   ARCHIVE       release archive from server/deploy/build.sh with the binary under test
 #   BROKER        the binary under test, without ARCHIVE (the release build)
 #   CHECKER       the check-history program of engine/checker (a new release build)
@@ -23,7 +23,7 @@ source "$ROOT/scripts/lib/binaries.sh"
 CACHE=${SOAK_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-soak}
 (
   source "$ROOT/scripts/lib/steps.sh"
-  install_missing python3:python3-venv javac:default-jdk-headless mvn:maven ip:iproute2 nft:nftables
+  install_missing python3:python3-venv javac:default-jdk-headless mvn:maven ip:iproute2 nft:nftables mkfs.ext4:e2fsprogs
 )
 PYTHON_CACHE=$CACHE source "$ROOT/scripts/lib/python-client.sh"
 source "$ROOT/scripts/lib/minio.sh"
@@ -47,5 +47,8 @@ export BROKER=${BROKER:-$TARGET/release/corelog} OUT=${OUT:-$TARGET/soak/$(date 
 unset {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
 "$PYTHON" "$HERE/self_test.py"
 [ "${1:-}" != --self-test ] || exit 0
-unshare --net true || { echo "the soak needs root, to create network namespaces" >&2; exit 77; }
-exec unshare --net "$PYTHON" -u "$HERE/run.py" "$@"
+if ! unshare --net --mount test -w /dev/fuse -a -w /dev/loop-control; then
+  echo "the soak needs root, FUSE and loop devices" >&2
+  exit 77
+fi
+exec unshare --net --mount "$PYTHON" -u "$HERE/run.py" "$@"

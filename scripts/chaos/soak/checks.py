@@ -1,12 +1,17 @@
 """The results of a run, and the rules that judge them."""
 
+import math
 import statistics
 from typing import NamedTuple
 
 from cluster import MEMORY_MIB
 from load import FEATURES
 from network import MIRROR, NODES
+from slow_nodes import DETECTION_S
 
+# The time between two samples.
+INTERVAL_S = 5
+GRAY_FAULT_S = 45
 # Longer than a fault together with the request and session timeouts of the clients.
 MAX_STALL_S = 180
 MAX_DISK_GB = 10
@@ -14,7 +19,7 @@ MAX_RSS_MIB = 1.1 * MEMORY_MIB + 32
 # In a shorter run, the caches and the logs still grow after the first quarter.
 MIN_TREND_S = 3600
 MIN_TREND_SAMPLES = 20
-FAULT_KINDS = ("kill", "pause", "network partition", "rolling restart", "rebalance", "other kill")
+FAULT_KINDS = ("kill", "pause", "network partition", "gray", "rolling restart", "rebalance", "other kill")
 AUDITS = ("descriptors released", "mirror verify", "remote verify", "log verify", "no panic")
 
 
@@ -123,11 +128,38 @@ def coverage(results):
     yield Verdict("faults", passed, ", ".join(f"{kind}: {count}" for kind, count in counts.items()))
 
 
+def gray_faults(results):
+    """Compares the samples of each gray fault, after the time for its detection, with the calm ones."""
+    faults = [it for it in results.faults if it.kind == "gray" and it.start_s + GRAY_FAULT_S <= results.seconds]
+    calm = [row for row in results.samples if row["calm"]]
+    if not faults or not calm:
+        yield Verdict("gray faults", None, "no gray fault, or no calm sample")
+        return
+
+    def during(fault):
+        is_judged = lambda row: DETECTION_S + INTERVAL_S <= row["seconds"] - fault.start_s <= GRAY_FAULT_S
+        return list(filter(is_judged, results.samples)) or [{}]
+
+    p90_ms = lambda rows: statistics.median(row.get("p90_ms", math.inf) for row in rows)
+    rate = lambda rows: statistics.mean(row.get("acknowledged_per_s", 0) for row in rows)
+    # The clients compete with the nodes for the CPUs, so the allowance exceeds the 10 ms of gray.sh.
+    limit = 2 * p90_ms(calm) + 50
+    worst, description = max((p90_ms(during(it)), it.description) for it in faults)
+    yield Verdict("gray faults: latency", worst <= limit, f"p90 {worst:.0f} ms ({description}); limit {limit:.0f}")
+    # One stuck partition of the four takes a quarter of the rate.
+    minimum = 0.8 * rate(calm)
+    worst, description = min((rate(during(it)), it.description) for it in faults)
+    details = f"{worst:.0f} records per second ({description}); minimum {minimum:.0f}"
+    yield Verdict("gray faults: progress", worst >= minimum, details)
+    wrong = "; ".join(f"{it.description} at {it.start_s:.0f} s" for it in faults if it.is_misdiagnosed)
+    yield Verdict("gray faults: diagnosis", not wrong, wrong or "explain has named the slow nodes, and no other")
+
+
 def verdicts(results):
     success = "no record lost, repeated or reordered; no unexpected exit; healthy after every fault"
     run = Verdict("clients and nodes", not results.failures, "; ".join(results.failures) or success)
     audits = [Verdict(name, not problem, problem or "no problem") for name, problem in results.audits.items()]
-    return [run, *audits, *coverage(results), *limits(results), *trends(results)]
+    return [run, *audits, *coverage(results), *limits(results), *gray_faults(results), *trends(results)]
 
 
 def tally(found):

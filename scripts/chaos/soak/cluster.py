@@ -8,9 +8,13 @@ import subprocess
 import urllib.request
 
 from brokers import TIMEOUT_S, Broker, Cluster, Failure, controller_list, wait_until
-from network import CLIENTS, CLUSTER_PORT, HTTP_PORT, MIRROR, NODES, WITH_PARENT, Network, address, bootstrap, http_url
+from namespaces import CLIENTS, WITH_PARENT, Network, address
+from network import CLUSTER_PORT, HTTP_PORT, MIRROR, NODES, bootstrap, http_url
+from slow_disk import SlowDisk
+from slow_nodes import slow_nodes
 
 MEMORY_MIB = 256
+SLOW_DISK_MIB = 4096
 S3_PORT = 9000
 MIRROR_NAME = "source"
 SETTINGS = [
@@ -64,7 +68,7 @@ class Process(Broker):
 class SoakCluster(Cluster):
     """Starts the servers. `cleanup` is an ExitStack that kills them. The `corelog` commands run as the super user."""
 
-    def __init__(self, binary, work, cleanup):
+    def __init__(self, binary, work, options, cleanup):
         super().__init__(
             binary,
             {node: bootstrap([node]) for node in (*NODES, MIRROR)},
@@ -75,7 +79,9 @@ class SoakCluster(Cluster):
         )
         self.work = work
         self.cleanup = cleanup
-        self.network = Network(cleanup)
+        self.network = Network((*NODES, MIRROR), cleanup)
+        self.disk_node = options.disk_node
+        self.disk = SlowDisk(work / "data/slow-disk", round(SLOW_DISK_MIB * max(1, options.load)), cleanup)
         self.processes = []
         self.secret = secrets.token_hex(16)
         self.write_credentials()
@@ -128,7 +134,7 @@ class SoakCluster(Cluster):
         return self.start_process(f"node-{node}", command, **login)
 
     def data(self, server):
-        return self.work / f"data/{server}"
+        return (self.disk.path if server == self.disk_node else self.work / "data") / str(server)
 
     def entry_nodes(self):
         return NODES
@@ -154,10 +160,13 @@ class SoakCluster(Cluster):
         except (OSError, http.client.HTTPException):
             return None
 
-    def wait_until_healthy(self):
-        def are_in_sync():
-            self.check_running()
-            return all(self.get(node, "/ready?in-sync=1") is not None for node in self.nodes)
+    def slow_nodes(self, through=None):
+        return slow_nodes(self.attempt("explain --json", through).stdout)
 
-        wait_until("all nodes to be in sync", are_in_sync, interval_s=0.5)
-        self.wait_for_success("cluster status")
+    def is_healthy(self):
+        self.check_running()
+        are_in_sync = all(self.get(node, "/ready?in-sync=1") is not None for node in self.nodes)
+        return are_in_sync and self.attempt("cluster status").returncode == 0
+
+    def wait_until_healthy(self):
+        wait_until("a healthy cluster", self.is_healthy, interval_s=0.5)

@@ -1,14 +1,24 @@
 """The faults and their schedule.
 
 A restart hides a leak. One node, the long-lived node, is therefore only paused and partitioned until `finale`.
+Only a restart shortens the hold time of a degraded node, so the long-lived node gets one such fault in each round.
 """
 
+import itertools
 import random
 import shutil
-import signal
+from collections import Counter
 from dataclasses import dataclass
 
-from network import CLIENTS, MIRROR, NODES
+from brokers import TIMEOUT_S, Failure
+from checks import GRAY_FAULT_S
+from namespaces import CLIENTS, LARGE_PACKETS, RANDOM_15_PERCENT, both_ways
+from network import MIRROR, NODES
+from slow_nodes import DETECTION_S, hold_s, paused, pausing
+
+GRAY_FAULTS_PER_ROUND = 2
+# The soak restarts a degraded node instead of waiting for a longer hold time.
+MAX_AWAITED_HOLD_S = 60
 
 
 @dataclass
@@ -18,10 +28,8 @@ class Fault:
     start_s: float
     # The time at which the cluster was healthy again.
     end_s: float = float("inf")
-
-
-def both_ways(host, others):
-    return [link for other in others for link in ((host, other), (other, host))]
+    # Whether `corelog explain` has missed the node with a gray fault, or has named another node.
+    is_misdiagnosed: bool = False
 
 
 def peers(node):
@@ -38,17 +46,28 @@ class Faults:
         self.options = options
         self.rng = random.Random(options.seed)
         self.restartable = peers(options.long_lived)
+        # The nodes that the next pause or network partition may affect.
+        self.targets = self.restartable
+        self.times_degraded = Counter()
 
     def run(self, after_recovery):
         """Injects all faults in a random order, again and again, until the time is up."""
-        faults = [self.kill_node, self.kill_majority, self.pause_node, self.isolate_node, self.cut_from_peers]
-        faults += [self.cut_one_way, self.rolling_restart, self.rebalance]
+        outages = [self.pause_node, self.isolate_node, self.cut_from_peers, self.cut_one_way]
+        faults = [*outages, self.kill_node, self.kill_majority, self.rolling_restart, self.rebalance]
         faults += [self.kill_store, self.kill_mirror, self.kill_streams]
+        gray = [self.slow_flushes, self.stall_disk, self.pause_repeatedly]
+        gray += [self.lose_packets, self.drop_large_packets, self.narrow_uplink]
+        gray_in_turn = itertools.cycle(self.rng.sample(gray, len(gray)))
         while True:
-            for fault in self.rng.sample(faults, len(faults)):
+            of_long_lived = self.rng.choice(outages)
+            of_round = [*faults, *itertools.islice(gray_in_turn, GRAY_FAULTS_PER_ROUND)]
+            for fault in self.rng.sample(of_round, len(of_round)):
                 self.monitor.sleep(self.options.gap_s)
                 if self.monitor.now() >= self.options.seconds:
                     return
+                # The controller can name a node some seconds after the recovery from the previous fault.
+                self.wait_until_healthy()
+                self.targets = [self.options.long_lived] if fault == of_long_lived else self.restartable
                 fault()
                 self.recover()
                 after_recovery()
@@ -67,8 +86,28 @@ class Faults:
         """Lets a fault last. Half of the durations are near the broker's session and replica lag timeouts."""
         self.monitor.sleep(self.rng.uniform(*self.rng.choice([(1, 6), (6, 20)])))
 
+    def wait_until_healthy(self):
+        """Extends the time limit by the hold time of each degraded node, or restarts that node."""
+        deadline_s = self.monitor.now() + TIMEOUT_S
+        degraded = set()
+        while not self.cluster.is_healthy():
+            for node in set(self.cluster.slow_nodes()) - degraded:
+                degraded.add(node)
+                seconds = hold_s(self.times_degraded[node])
+                self.times_degraded[node] += 1
+                if node in self.restartable and seconds > MAX_AWAITED_HOLD_S:
+                    self.monitor.say(f"restart node {node}, which is degraded")
+                    self.cluster.nodes[node].shut_down()
+                    self.cluster.nodes[node].start()
+                else:
+                    self.monitor.say(f"node {node} is degraded for up to {seconds} s")
+                    deadline_s += seconds
+            if self.monitor.now() > deadline_s:
+                raise Failure(f"the cluster has not recovered: {self.cluster.attempt('explain').stdout[:1000]}")
+            self.monitor.sleep(1)
+
     def recover(self):
-        self.cluster.wait_until_healthy()
+        self.wait_until_healthy()
         self.monitor.results.faults[-1].end_s = self.monitor.now()
 
     def kill(self, *processes):
@@ -103,11 +142,10 @@ class Faults:
         self.streams.start()
 
     def pause_node(self):
-        node = self.rng.choice(NODES)
+        node = self.rng.choice(self.targets)
         self.begin("pause", f"pause node {node}")
-        self.cluster.nodes[node].process.send_signal(signal.SIGSTOP)
-        self.hold()
-        self.cluster.nodes[node].process.send_signal(signal.SIGCONT)
+        with paused(self.cluster.nodes[node].process):
+            self.hold()
 
     def partition(self, description, links):
         self.begin("network partition", description)
@@ -115,16 +153,58 @@ class Faults:
             self.hold()
 
     def isolate_node(self):
-        node = self.rng.choice(NODES)
+        node = self.rng.choice(self.targets)
         self.partition(f"cut node {node} off from all hosts", both_ways(node, [*peers(node), MIRROR, CLIENTS]))
 
     def cut_from_peers(self):
-        node = self.rng.choice(NODES)
+        node = self.rng.choice(self.targets)
         self.partition(f"cut node {node} off from the other nodes", both_ways(node, peers(node)))
 
     def cut_one_way(self):
-        sender, receiver = self.rng.sample(NODES, 2)
+        node = self.rng.choice(self.targets)
+        other = self.rng.choice([it for it in self.restartable if it != node])
+        sender, receiver = self.rng.sample([node, other], 2)
         self.partition(f"drop the packets from node {sender} to node {receiver}", [(sender, receiver)])
+
+    def gray(self, node, description, fault, may_be_harmless=False):
+        """Keeps the context manager `fault` active for long enough that the checks can judge the latency."""
+        self.begin("gray", description)
+        record = self.monitor.results.faults[-1]
+        with fault:
+            self.monitor.sleep(DETECTION_S)
+            named = self.cluster.slow_nodes(peers(node))
+            record.is_misdiagnosed = named != [node] if named else not may_be_harmless
+            self.monitor.sleep(record.start_s + GRAY_FAULT_S - self.monitor.now())
+
+    def slow_flushes(self):
+        node = self.options.disk_node
+        self.gray(node, f"delay each flush of node {node} by 200 ms", self.cluster.disk.slowed(flush_ms=200))
+
+    def stall_disk(self):
+        node = self.options.disk_node
+        self.gray(node, f"stall the disk of node {node} for 2 s of 4", pausing(self.cluster.disk.server, 2, 4))
+
+    def pause_repeatedly(self):
+        node = self.rng.choice(self.restartable)
+        self.gray(node, f"pause node {node} for 1 s of 2", pausing(self.cluster.nodes[node].process, 1, 2))
+
+    def drop_some(self, packets, selection):
+        node = self.rng.choice(self.restartable)
+        fault = self.cluster.network.dropping(both_ways(node, peers(node)), selection)
+        self.gray(node, f"drop {packets} between node {node} and the other nodes", fault)
+
+    def lose_packets(self):
+        self.drop_some("15 % of the packets", RANDOM_15_PERCENT)
+
+    def drop_large_packets(self):
+        self.drop_some("the large packets", LARGE_PACKETS)
+
+    def narrow_uplink(self):
+        """The link suffices for a node that has not got its leaderships back after an earlier fault."""
+        node = self.rng.choice(self.restartable)
+        mbit_per_s = 3 * self.options.load
+        fault = self.cluster.network.narrow_uplink(node, mbit_per_s)
+        self.gray(node, f"limit the uplink of node {node} to {mbit_per_s:g} Mbit/s", fault, may_be_harmless=True)
 
     def rolling_restart(self, nodes=None):
         nodes = nodes or self.restartable
@@ -134,7 +214,7 @@ class Faults:
             self.cluster.wait_for_success(f"node ok-to-stop {node}")
             self.cluster.nodes[node].shut_down()
             self.cluster.nodes[node].start()
-            self.cluster.wait_until_healthy()
+            self.wait_until_healthy()
             self.cluster.run(f"node undrain {node}")
 
     def rebalance(self):

@@ -10,10 +10,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from brokers import Failure, size_mib
-from checks import MAX_DISK_GB, MAX_STALL_S
+from checks import INTERVAL_S, MAX_DISK_GB, MAX_STALL_S
 from network import NODES
 
-INTERVAL_S = 5
 # A sample is calm if its interval began at least this long after the recovery from the last fault.
 SETTLE_S = 15
 # The memory classes that hold records, and that of the HTTP port, which follows the leadership of the schema registry.
@@ -130,8 +129,9 @@ class Monitor:
         row = {"seconds": self.now()}
         row["calm"] = int(all(it.end_s + SETTLE_S <= previous_s for it in self.results.faults))
         if latencies := self.read_reports():
-            for name, share in (("p50_ms", 0.5), ("p99_ms", 0.99), ("max_ms", 1)):
+            for name, share in (("p50_ms", 0.5), ("p90_ms", 0.9), ("p99_ms", 0.99), ("max_ms", 1)):
                 row[name] = latencies[round(share * (len(latencies) - 1))]
+        row["acknowledged_per_s"] = len(latencies) / (row["seconds"] - previous_s)
         cpus = {}
         for it in self.cluster.processes:
             with contextlib.suppress(OSError):

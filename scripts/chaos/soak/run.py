@@ -41,6 +41,11 @@ class Options:
         return NODES[self.seed % len(NODES)]
 
     @property
+    def disk_node(self):
+        """The node whose disk can be slowed."""
+        return NODES[(self.seed + 1) % len(NODES)]
+
+    @property
     def retention_s(self):
         """The logs reach their final size within the warm-up. A consumer that lags by more fails the run."""
         return min(600, max(120, self.seconds / 6))
@@ -91,7 +96,8 @@ def audit(cluster, audits):
     audits["remote verify"] = problem("remote verify", NODES)
     for node in cluster.nodes.values():
         node.shut_down()
-    audits["log verify"] = "".join(problem(f"log verify data/{node}", []) for node in cluster.nodes)
+    folders = [cluster.data(node).relative_to(cluster.work) for node in cluster.nodes]
+    audits["log verify"] = "".join(problem(f"log verify {folder}", []) for folder in folders)
     panicked = [it.log.name for it in cluster.nodes.values() if b"panicked at" in it.log.read_bytes()]
     audits["no panic"] = ", ".join(panicked)
 
@@ -114,7 +120,7 @@ def soak(work, out, results):
     binary = install_binary(work)
     results.build = describe(binary)
     with contextlib.ExitStack() as cleanup:
-        cluster = SoakCluster(binary, work, cleanup)
+        cluster = SoakCluster(binary, work, results.options, cleanup)
         load = Load(cluster, results.options)
         with Monitor(cluster, load, results) as monitor:
             faults = Faults(cluster, load.streams, monitor, results.options)

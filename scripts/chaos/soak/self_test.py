@@ -10,7 +10,7 @@ import checks
 from brokers import Failure
 from clients import common, compaction, schemas, transactions
 from cluster import Process
-from faults import Fault
+from faults import Fault, Faults
 from load import JAVA
 from monitor import deleted_files
 from network import MIRROR, NODES
@@ -87,10 +87,11 @@ def clean_results():
     results = checks.Results(Options(seconds=7200, seed=0, load=1, gap_s=40))
     results.seconds = 7200
     results.audits = dict.fromkeys(checks.AUDITS, "")
-    results.faults = [Fault(kind, "", 0, 1) for kind in checks.FAULT_KINDS]
+    results.faults = [Fault(kind, "", 30, 90) for kind in checks.FAULT_KINDS]
     of_node = {"rss_mib": 200, "peak_mib": 220, "state_mib": 20, "descriptors": 300, "downloaded_mib": 1}
     row = {f"{name}_{node}": value for name, value in of_node.items() for node in (*NODES, MIRROR)}
     row |= {"calm": 1, "p50_ms": 10, "p99_ms": 20, "relative_cpu": 20, "disk_gb": 3, "deleted_files_1": 0}
+    row |= {"p90_ms": 15, "acknowledged_per_s": 150}
     for seconds in range(60, 7200, 60):
         results.samples.append(row | {"seconds": seconds})
         for progress in results.progress.values():
@@ -124,6 +125,34 @@ class Rules(unittest.TestCase):
             for row in results.samples:
                 row[column] = row.get(column, 0) + per_hour * row["seconds"] / 3600
             self.expect(results, name)
+
+    def test_gray_fault(self):
+        for change, name in [({"p90_ms": 200}, "latency"), ({"acknowledged_per_s": 112}, "progress")]:
+            results = clean_results()
+            results.samples[0] |= change
+            self.expect(results, f"gray faults: {name}")
+        results = clean_results()
+        results.samples[0]["seconds"] = 40
+        results.faults[checks.FAULT_KINDS.index("gray")].is_misdiagnosed = True
+        self.expect(results, "gray faults: latency", "gray faults: progress", "gray faults: diagnosis")
+
+    def test_hold_time(self):
+        def recover(slow_nodes, relapses, healthy_at_s):
+            """Returns whether a node was restarted."""
+            slept = []
+            node = Mock()
+            cluster = Mock(is_healthy=lambda: sum(slept) >= healthy_at_s, slow_nodes=lambda: slow_nodes)
+            cluster.configure_mock(nodes=dict.fromkeys(NODES, node), attempt=lambda _: Mock(stdout=""))
+            faults = Faults(cluster, None, Mock(now=lambda: sum(slept), sleep=slept.append), clean_results().options)
+            faults.times_degraded.update(dict.fromkeys(NODES, relapses))
+            faults.wait_until_healthy()
+            return node.start.called
+
+        self.assertFalse(recover([1], 4, 500))
+        self.assertFalse(recover([2], 1, 70))
+        self.assertTrue(recover([2], 2, 10))
+        for slow_nodes, relapses in ([], 4), ([1], 0), ([2], 4):
+            self.assertRaises(Failure, recover, slow_nodes, relapses, 500)
 
     def test_no_calm_samples(self):
         results = clean_results()

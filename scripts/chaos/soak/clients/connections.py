@@ -8,7 +8,8 @@ import time
 
 import wire
 from confluent_kafka import KafkaError, Producer
-from network import KAFKA_PORT, NODES, address
+from namespaces import address
+from network import KAFKA_PORT, NODES
 
 from .common import counters, is_stopping, rejection, run, settings, spawn
 

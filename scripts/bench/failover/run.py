@@ -26,6 +26,7 @@ import time
 from brokers import wait_until
 from confluent_kafka import ElectionType, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
+from slow_nodes import slow_nodes
 
 HERE = os.path.dirname(os.path.abspath(__file__))
 TOPIC, PARTITIONS, INTERVAL = "failover", 240, 0.05
@@ -110,6 +111,14 @@ def healthy(bootstrap):
     return status if is_healthy and all(node["state"] == "up" for node in status["nodes"]) else None
 
 
+def restart_slow_nodes(bootstrap):
+    """A node's second pause within ten minutes degrades it, for a time that doubles. A restart ends that."""
+    asked = subprocess.run([os.environ["BROKER"], "explain", "--json", "-b", bootstrap], capture_output=True)
+    for node in slow_nodes(asked.stdout):
+        cluster("kill", node)
+        cluster("launch", node)
+
+
 def inject_fault(kind, of_controller, bootstrap, admin, load, java, calm):
     admin.elect_leaders(ElectionType.PREFERRED).result()
     # librdkafka checks its timeouts once per second. Spread the faults over that interval.
@@ -134,6 +143,8 @@ def inject_fault(kind, of_controller, bootstrap, admin, load, java, calm):
     if kind == "kill":
         cluster("kill", victim)
         cluster("launch", victim)
+    else:
+        wait_until("the paused node", lambda: healthy(bootstrap) or restart_slow_nodes(bootstrap), TIMEOUT, 0.5)
     wait_until("a healthy cluster", lambda: healthy(bootstrap), TIMEOUT)
     return {
         "kind": kind,

@@ -26,6 +26,8 @@ const BASE: Cfg = Cfg {
     shrink: true,
     prefix: &[],
     elect: true,
+    degrades: false,
+    trials: false,
     reassign: false,
     moves: false,
     set_min: false,
@@ -64,6 +66,10 @@ const SPLIT: Cfg = Cfg { split: true, replicas: 2, isr: 0b11, min: 1, epochs: 3,
 const COLD_SPLIT: Cfg = Cfg { split: true, replicas: 2, isr: 0b11, epochs: 3, pepochs: 4, ..COLD_ALL };
 /// A partition with one replica and a min of 2 is reassigned, by operations and by hand (R26).
 const MOVE: Cfg = Cfg { replicas: 1, isr: 0b001, moves: true, elect: false, epochs: 1, pepochs: 4, lag: 1, ..OUT };
+/// Members leave a full ISR only by degradation (R27) or fencing.
+const DEGRADE: Cfg = Cfg { degrades: true, isr: 0b111, shrink: false, epochs: 1, lag: 1, ..OUT };
+/// The second of two replicas joins in two steps (R28).
+const TRIAL: Cfg = Cfg { trials: true, replicas: 2, isr: 0b01, min: 1, lag: 2, ..OUT };
 /// Two appends that compete for offset 0 in two epochs.
 const RIVAL: Cfg = Cfg { log: 1, appends: 2, epochs: 2, pepochs: 2, ..BASE };
 
@@ -91,6 +97,11 @@ pub fn correct() -> Vec<Cfg> {
         Cfg { name: "quick-move", ..MOVE },
         Cfg { name: "quick-move-failover", epochs: 2, pepochs: 3, lag: 2, ..MOVE },
         Cfg { name: "quick-move-rf2", replicas: 2, isr: 0b011, min: 3, ..MOVE },
+        Cfg { name: "quick-degrade", min: 1, pending: true, parked: 1, alters: true, ..DEGRADE },
+        Cfg { name: "quick-degrade-rejoin", trials: true, epochs: 2, pepochs: 4, ..DEGRADE },
+        Cfg { name: "quick-degrade-min3", trials: true, min: 3, epochs: 2, ..DEGRADE },
+        Cfg { name: "quick-trial", log: 2, appends: 2, ..TRIAL },
+        Cfg { name: "quick-trial-loss", losses: 1, parked: 1, alters: true, ..TRIAL },
         Cfg { name: "quick-rf2-unclean", ..UNCLEAN },
         Cfg { name: "quick-rf2-hole", log: 1, appends: 2, ..HOLE },
     ];
@@ -274,6 +285,23 @@ pub fn correct() -> Vec<Cfg> {
             ..BASE
         },
         Cfg {
+            name: "rf3-deep-degrade",
+            degrades: true,
+            trials: true,
+            pending: true,
+            split: true,
+            set_min: true,
+            log: 4,
+            appends: 6,
+            epochs: 8,
+            pepochs: 40,
+            reboots: 3,
+            losses: 1,
+            parked: 2,
+            park_acks: true,
+            ..BASE
+        },
+        Cfg {
             name: "rf3-deep-unclean",
             min: 1,
             unclean: true,
@@ -327,6 +355,7 @@ pub fn liveness_runs() -> Vec<Cfg> {
         Cfg { name: "live-rf2-min1-loss", min: 1, log: 1, appends: 1, losses: 1, ..rf2 },
         Cfg { name: "live-rf3-min2-out", lag: 3, liveness: true, ..OUT },
         Cfg { name: "live-rf3-min2-rival", lag: 2, liveness: true, ..RIVAL },
+        Cfg { name: "live-degrade", trials: true, epochs: 2, liveness: true, ..DEGRADE },
         Cfg { name: "live-cold-rf2-min1", replicas: 2, isr: 0b11, ..COLD },
         Cfg { name: "live-cold-rf3-min1", prefix: ON_ALL, epochs: 4, pepochs: 6, ..COLD },
         Cfg { name: "live-cold-rf3-min2", prefix: ON_ALL, epochs: 4, pepochs: 6, min: 2, ..COLD },
@@ -487,5 +516,11 @@ pub fn planted() -> Vec<Cfg> {
         with(bug::MOVE_MIN_LEADER_ONLY, MOVE),
         with(bug::MOVE_KEEPS_ELR, Cfg { pepochs: 5, ..MOVE }),
         with(bug::ELR_LATE, Cfg { set_min: true, min: 2, ..SPLIT }),
+        with(bug::DEGRADE_TO_ONE, Cfg { min: 1, ..DEGRADE }),
+        with(bug::DEGRADE_TOGETHER, DEGRADE),
+        with(bug::NEEDED_BEHIND, Cfg { pepochs: 4, ..DEGRADE }),
+        with(bug::JOINING_BEHIND, TRIAL),
+        with(bug::JOINING_COUNTS, Cfg { replicas: 3, min: 2, epochs: 1, lag: 1, ..TRIAL }),
+        with(bug::TRIAL_CLEARS_PROPOSED, TRIAL),
     ]
 }

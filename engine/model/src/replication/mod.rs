@@ -85,8 +85,16 @@
 //!   all added replicas in an unfenced ISR. A *move* is a reassignment with `keeps_min_isr`: until it ends, the added
 //!   replicas do not count for the effective min. The flag is in the partition's record, so the leader (R7) and the
 //!   controller (R15) use the same min.
+//! - **R27** A leader may request the removal of *degraded* followers (R9) only if, in its metadata, the requested ISR
+//!   keeps at least the effective min and at least two unfenced members. A degraded broker rejoins only under R10 and
+//!   R19, even if the ISR needs it. The controller replaces a degraded leader, without a request, by an unfenced ISR
+//!   member. If none can take over, the leader is unfenced, no removal is pending and the ISR is below the effective
+//!   min, it may elect an unfenced ELR member as in R24. The model's elections for R24 need no request, and cover both.
+//! - **R28** A leader may put a follower outside the ISR on *trial*, by adding it to the set `joining`. The HW then
+//!   also waits for the follower, but never decreases. `joining` never counts towards the effective min. The leader
+//!   proposes the follower only under R10. It may end a trial at any time, which leaves `proposed` unchanged (R9).
 //!
-//! The `properties` module defines S1 to S11 and L1 to L3, and `configs` the limits of each run. Option Q, commit by
+//! The `properties` module defines S1 to S12 and L1 to L3, and `configs` the limits of each run. Option Q, commit by
 //! majority, is modelled but not implemented.
 //!
 //! # Limitations
@@ -94,7 +102,8 @@
 //! The model does not cover: more than three replicas; the log start offset, retention and compaction; several batches
 //! per message; the metadata quorum; a registration delayed past a newer one; pending removals during a reassignment;
 //! several partitions per broker, except as entries that skip this partition; the delay between an echo and the entry
-//! that relies on it; two unclean elections; a hole found while the broker runs.
+//! that relies on it; two unclean elections; a hole found while the broker runs; degradation during a reassignment;
+//! a request that both adds and removes members.
 
 mod configs;
 mod heal;
@@ -145,8 +154,15 @@ impl Run for Model {
         self.cfg.bugs & !bug::HOT_COPY != 0
     }
     fn size(&self) -> Size {
-        const QUICK: [&str; 5] =
-            ["quick-move", "live-rf2-unclean", "live-split-rf3", "live-all-rf2-min1", "live-all-rf3-min1"];
+        const QUICK: [&str; 7] = [
+            "quick-move",
+            "quick-degrade",
+            "quick-trial",
+            "live-rf2-unclean",
+            "live-split-rf3",
+            "live-all-rf2-min1",
+            "live-all-rf3-min1",
+        ];
         const LONG: u64 = bug::EXPAND_BEHIND_START | bug::OFFSET_ONLY | bug::NO_INCARNATION_ALTER | bug::ACK_PAST_HOLE;
         match self.cfg.name {
             _ if self.cfg.q => Size::Endless,
@@ -235,6 +251,8 @@ pub fn random(model: Model, seconds: u64) -> bool {
                         | Act::CancelMove
                         | Act::SetMin(_)
                         | Act::RequestShrink { .. }
+                        | Act::RemoveDegraded { .. }
+                        | Act::StartTrial { .. }
                         | Act::FenceTogether
                         | Act::FenceOnly(_)
                         | Act::ClearElr

@@ -10,7 +10,7 @@ use stateright::Property;
 /// a different record, no replica joins the ISR with a hole, and no case that the rules exclude occurs.
 fn no_violation(m: &Model, s: &State) -> bool {
     let ignore = if m.cfg.q { V_BELOW_HW } else { 0 };
-    s.violation & !ignore == 0
+    s.violation & !(ignore | V_FEW_COPIES) == 0
 }
 
 /// S3. A leader has every record committed in an earlier epoch.
@@ -89,6 +89,12 @@ fn leader_waits_for_the_electable(m: &Model, s: &State) -> bool {
         })
 }
 
+/// S12. A committed removal for degradation leaves at least two unfenced members, and at least the effective min that
+/// the leader knew. A higher min may overtake the request, because it does not bump the partition epoch (R25).
+fn degrading_keeps_copies(_: &Model, s: &State) -> bool {
+    s.violation & V_FEW_COPIES == 0
+}
+
 /// L1. If faults stop and all brokers return, a fair schedule elects a leader, brings all replicas into the ISR,
 /// commits the whole log and one more append, and repairs every hole that has a copy. A state is exempt if all
 /// electable replicas lost their disks, or one has a hole with no copy.
@@ -118,6 +124,7 @@ pub fn safety() -> Vec<Property<Model>> {
         Property::always("S7 exposed HW never decreases", hw_is_monotonic),
         Property::always("S8 one leader per epoch", one_leader_per_epoch),
         Property::always("S9 leader waits for all electable", leader_waits_for_the_electable),
+        Property::always("S12 degrading keeps the min and two members", degrading_keeps_copies),
     ]
 }
 

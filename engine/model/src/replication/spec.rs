@@ -12,12 +12,14 @@
 //! - A crash and restart are one step, `Reboot`, because a stopped broker is indistinguishable from one whose messages
 //!   are delayed. A rebooted broker is inactive until it has registered.
 //! - The metadata quorum is one list of versions. Each broker applies them in order or skips ahead by snapshot.
+//! - The metadata does not say which brokers are degraded. Any broker may be treated as degraded at any time.
 
 pub const N: usize = 3; // brokers
 pub const L: usize = 4; // maximum log length
 pub const H: usize = 6; // metadata versions that the slowest broker may lag behind
 pub const K: usize = 2; // parked messages
 pub const NONE: u8 = 7;
+const MIN_COPIES: u32 = 2; // members that a removal for degradation leaves, whatever the min (R27)
 
 /// A record (a batch): leader epoch in the high bits, an id unique to this append in the low bits.
 pub type Record = u8;
@@ -99,6 +101,12 @@ pub mod bug {
         56 ELR_LATE "min-before-elr" "a lower min.insync.replicas is committed first, and the ELR is cleared in a later entry";
         57 MOVE_MIN_LEADER_ONLY "move-min-leader-only" "only the leader keeps the min during a move; the controller counts the added replicas for the ELR";
         58 MOVE_KEEPS_ELR "move-keeps-elr" "a move that takes over a reassignment lowers the min, and leaves the ELR as it was";
+        46 DEGRADE_TO_ONE "degrade-to-one" "a degraded broker is removed if the min remains, even a min of 1";
+        59 DEGRADE_TOGETHER "degrade-together" "one request removes two degraded brokers, as each counts the other";
+        60 NEEDED_BEHIND "needed-rejoins-behind" "a degraded broker that the ISR needs is proposed without R10";
+        61 JOINING_BEHIND "joining-proposed-behind" "a joining follower is proposed without R10";
+        62 JOINING_COUNTS "joining-counts-for-min" "a joining follower counts towards the min";
+        63 TRIAL_CLEARS_PROPOSED "trial-clears-proposed" "a leader that gives up a trial also clears `proposed`";
         41 ACK_PAST_HOLE "ack-past-hole" "a follower acknowledges its durable end past a hole";
         26 Q_NOPROMISE "q-no-promise" "option Q only: members report their log end without promising the new epoch first";
     }
@@ -129,7 +137,9 @@ pub struct Cfg {
     pub lag: u8,                // metadata versions that the slowest broker may lag behind, at most H - 1
     pub shrink: bool,           // the leader may request an ISR shrink at any time
     pub prefix: &'static [Act], // a directed scenario: the search starts after these events
-    pub elect: bool,            // preferred election / controlled shutdown
+    pub elect: bool,            // preferred election, controlled shutdown, handover (R24), degraded leader (R27)
+    pub degrades: bool,         // the leader may request the removal of degraded followers (R27)
+    pub trials: bool,           // followers may join in two steps (R28)
     pub reassign: bool,         // add and remove replicas
     pub moves: bool,            // reassignments that complete when the added replicas are in sync (R26)
     pub set_min: bool,          // the operator changes min.insync.replicas
@@ -227,13 +237,15 @@ pub struct Replica {
     pub request_add: u8,
     pub request_incarnation: u8,
     pub proposed: Mask, // additions requested in this partition epoch; the maximal ISR is `isr | proposed`
+    pub joining: Mask,  // followers outside the ISR that are on trial (R28)
+    pub degrade_min: u8, // ghost: the effective min when `request` was made, if it is for degradation; else 0
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Msg {
     Append { to: u8, epoch: u8, unclean: u8, base: u8, prev: u8, record: Record, hw: u8 },
     Ack { from: u8, epoch: u8, incarnation: u8, end: u8 },
-    Alter { from: u8, epoch: u8, pepoch: u8, isr: Mask, add: u8, incarnation: u8 },
+    Alter { from: u8, epoch: u8, pepoch: u8, isr: Mask, add: u8, incarnation: u8, degrade_min: u8 },
     Truncate { to: u8, epoch: u8, end: u8 },
 }
 
@@ -272,6 +284,7 @@ pub const V_BELOW_HW: u8 = 4; // a truncation went below the replica's own HW
 pub const V_IMPOSSIBLE: u8 = 8; // a case that the rules call impossible happened
 pub const V_UNCLEAN: u8 = 16; // an unclean election lost a committed record that a live, unfenced, electable replica had
 pub const V_HOLE: u8 = 32; // a hole was filled with another record, or its replica added to the ISR below HW
+pub const V_FEW_COPIES: u8 = 64; // a removal for degradation left too few unfenced members
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Act {
@@ -286,6 +299,9 @@ pub enum Act {
     DropParked(u8),
     RequestExpand { leader: u8, add: u8 },
     RequestShrink { leader: u8, remove: u8 },
+    RemoveDegraded { leader: u8, remove: Mask },
+    StartTrial { leader: u8, follower: u8 },
+    EndTrial { leader: u8, follower: u8 },
     Withdraw(u8),
     CommitAlter(u8),
     ParkAlter(u8),
@@ -432,7 +448,7 @@ impl Model {
                     {
                         out.push(Act::Ack { from: f as u8, leader: i });
                     }
-                    if !has(m.isr, f) && r.request == 0 && self.may_expand(r, f) && m.partition_epoch < c.pepochs {
+                    if !has(m.isr, f) && r.request == 0 && self.may_expand(r, m, f) && m.partition_epoch < c.pepochs {
                         out.push(Act::RequestExpand { leader: i, add: f as u8 });
                     }
                     if c.shrink
@@ -443,6 +459,15 @@ impl Model {
                     {
                         out.push(Act::RequestShrink { leader: i, remove: f as u8 });
                     }
+                    if has(r.joining, f) {
+                        out.push(Act::EndTrial { leader: i, follower: f as u8 });
+                    } else if c.trials && !has(m.isr, f) {
+                        out.push(Act::StartTrial { leader: i, follower: f as u8 });
+                    }
+                }
+                if c.degrades && r.request == 0 && m.partition_epoch < c.pepochs {
+                    let removals = (1..1 << N).filter(|&remove| self.may_remove_degraded(m, remove));
+                    out.extend(removals.map(|remove| Act::RemoveDegraded { leader: i, remove }));
                 }
                 if r.request != 0 {
                     out.push(Act::CommitAlter(i));
@@ -514,6 +539,7 @@ impl Model {
                     out.extend((cur.incarnation[b] == r.incarnation).then_some(Act::UnfenceOnly(i)));
                     out.extend(r.lost.then_some(Act::Revoke(i)));
                 }
+                // R24, R27. The ELR has members only while the ISR is below its min (R15).
                 let is_successor = has(cur.isr, b) || has(cur.elr, b) && cur.isr & cur.fenced == 0;
                 if c.elect && is_successor && !has(cur.fenced, b) && cur.leader != i && cur.leader != NONE && !c.q {
                     out.push(Act::Elect(i));
@@ -622,11 +648,18 @@ impl Model {
             Act::RequestShrink { leader, remove } => {
                 self.request_isr_change(&mut s, leader as usize, remove as usize, false)
             }
+            Act::RemoveDegraded { leader, remove } => self.request_degraded_removal(&mut s, leader as usize, remove),
+            Act::StartTrial { leader, follower } => {
+                s.replica[leader as usize].joining |= bit(follower as usize);
+                true
+            }
+            Act::EndTrial { leader, follower } => self.end_trial(&mut s, leader as usize, follower as usize),
             Act::Withdraw(_) if self.bug(bug::NO_WITHDRAW) => false,
             Act::Withdraw(l) => {
                 let m = s.metadata[s.replica[l as usize].applied as usize];
                 let r = &mut s.replica[l as usize];
                 r.request = m.isr;
+                r.degrade_min = 0;
                 r.request_add = NONE;
                 r.request_incarnation = 0;
                 true
@@ -819,10 +852,11 @@ impl Model {
     }
 
     /// R7. HW = min of durable ends over the maximal ISR, only while |committed ISR| >= min.insync.
+    /// It also waits for joining followers (R28).
     fn advance_hw(&self, s: &mut State, l: usize) {
         let r = s.replica[l];
         let m = s.metadata[r.applied as usize];
-        let mut over = m.isr | r.proposed;
+        let mut over = m.isr | r.proposed | r.joining;
         if self.bug(bug::HW_COMMITTED_ISR) {
             over = m.isr;
         }
@@ -838,6 +872,9 @@ impl Model {
         let mut counted = m.isr;
         if self.bug(bug::MIN_OVER_MAXIMAL) || self.bug(bug::ALTER_EARLY) {
             counted = over;
+        }
+        if self.bug(bug::JOINING_COUNTS) {
+            counted |= r.joining;
         }
         if size(counted) < m.effective_min() && !self.bug(bug::HW_UNDER_MIN) {
             return;
@@ -900,8 +937,55 @@ impl Model {
 
     /// R10. Only a follower with every record that can be committed may be added: durable end >= HW and
     /// >= the epoch start (the HW that a new leader knows may be behind the true one).
-    fn may_expand(&self, r: &Replica, f: usize) -> bool {
+    fn may_expand(&self, r: &Replica, m: &Meta, f: usize) -> bool {
+        if self.bug(bug::JOINING_BEHIND) && has(r.joining, f) {
+            return true;
+        }
+        if self.bug(bug::NEEDED_BEHIND) && !self.can_spare(m, bit(f)) {
+            return true;
+        }
         r.acked[f] >= r.hw && (r.acked[f] >= r.start || self.bug(bug::EXPAND_BEHIND_START))
+    }
+
+    /// R27. Returns true if the ISR has enough unfenced members without the brokers in `degraded`.
+    fn can_spare(&self, m: &Meta, degraded: Mask) -> bool {
+        let mut needed = m.effective_min().max(MIN_COPIES);
+        if self.bug(bug::DEGRADE_TO_ONE) {
+            needed = m.effective_min();
+        }
+        size(m.isr & !m.fenced & !degraded) >= needed
+    }
+
+    /// R27. Returns true if a leader that has applied `m` may remove all of `degraded` in one request.
+    fn may_remove_degraded(&self, m: &Meta, degraded: Mask) -> bool {
+        if degraded & !m.isr != 0 || has(degraded, m.leader as usize) {
+            return false;
+        }
+        if self.bug(bug::DEGRADE_TOGETHER) {
+            return members(degraded).all(|f| self.can_spare(m, bit(f)));
+        }
+        self.can_spare(m, degraded)
+    }
+
+    /// R27. Requests an ordinary shrink (R9), and marks it for S12.
+    fn request_degraded_removal(&self, s: &mut State, l: usize, degraded: Mask) -> bool {
+        let m = s.metadata[s.replica[l].applied as usize];
+        let r = &mut s.replica[l];
+        r.request = m.isr & !degraded;
+        r.request_add = NONE;
+        r.request_incarnation = 0;
+        r.degrade_min = m.effective_min() as u8;
+        true
+    }
+
+    /// R28. Gives up a trial. If the follower has been proposed, the HW still waits for it (R9).
+    fn end_trial(&self, s: &mut State, l: usize, f: usize) -> bool {
+        s.replica[l].joining &= !bit(f);
+        if self.bug(bug::TRIAL_CLEARS_PROPOSED) {
+            s.replica[l].proposed &= !bit(f);
+        }
+        self.advance_hw(s, l);
+        true
     }
 
     /// Option Q: a shrink must leave every record below HW on >= min.insync members of the new ISR.
@@ -1165,7 +1249,9 @@ impl Model {
                 r.request_add = 0;
                 r.request_incarnation = 0;
                 r.proposed = 0;
+                r.degrade_min = 0;
             }
+            r.joining &= m.replicas & !m.isr;
             self.advance_hw(s, b);
         } else if r.role == Role::Unregistered {
             r.role = Role::Follower; // knows a newer epoch from its own log; never with a real controller
@@ -1396,7 +1482,7 @@ impl Model {
     /// R9. Handles AlterPartition. It is rejected unless the leader epoch, partition epoch and added member's
     /// incarnation are current and that member is unfenced.
     fn on_alter(&self, s: &mut State, msg: Msg) -> bool {
-        let Msg::Alter { from, epoch, pepoch, isr, add, incarnation } = msg else { return false };
+        let Msg::Alter { from, epoch, pepoch, isr, add, incarnation, degrade_min } = msg else { return false };
         let mut m = *s.current();
         if m.leader != from || m.leader_epoch != epoch || m.partition_epoch != pepoch {
             return false;
@@ -1430,6 +1516,9 @@ impl Model {
             m.partition_epoch += 1;
         }
         let accepted = self.commit(s, m, 0, 0, false);
+        if accepted && degrade_min != 0 && size(s.current().isr & !m.fenced) < MIN_COPIES.max(degrade_min as u32) {
+            s.violation |= V_FEW_COPIES;
+        }
         if accepted && s.power_lost && !s.due && !self.bug(bug::IN_FLIGHT_STRICT) {
             s.cold &= s.current().isr | s.current().elr; // counts as accepted before the power loss
         }
@@ -1584,6 +1673,8 @@ impl Replica {
         self.request_add = 0;
         self.request_incarnation = 0;
         self.proposed = 0;
+        self.joining = 0;
+        self.degrade_min = 0;
     }
 }
 
@@ -1638,6 +1729,7 @@ impl State {
             isr: r.request,
             add: r.request_add,
             incarnation: r.request_incarnation,
+            degrade_min: r.degrade_min,
         }
     }
 

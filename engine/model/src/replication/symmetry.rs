@@ -54,7 +54,14 @@ impl State {
             h.bytes(&[r.log[0], r.log[1], r.log[2], r.log[3], r.disk[0], r.disk[1], r.disk[2], r.disk[3]]);
             let add = if r.request == 0 { 0 } else { name[r.request_add as usize] };
             h.bytes(&[r.hw, r.lost as u8, r.start, r.acked[p[0]], r.acked[p[1]], r.acked[p[2]], mask(r.request), add]);
-            h.bytes(&[r.request_incarnation, mask(r.proposed), r.unclean_epoch, r.hole]);
+            h.bytes(&[
+                r.request_incarnation,
+                mask(r.proposed),
+                r.unclean_epoch,
+                r.hole,
+                mask(r.joining),
+                r.degrade_min,
+            ]);
         }
         let mut q = self.parked.map(|m| {
             m.map(|m| match m {
@@ -64,13 +71,14 @@ impl State {
                 Msg::Ack { from, epoch, incarnation, end } => {
                     Msg::Ack { from: name[from as usize], epoch, incarnation, end }
                 }
-                Msg::Alter { from, epoch, pepoch, isr, add, incarnation } => Msg::Alter {
+                Msg::Alter { from, epoch, pepoch, isr, add, incarnation, degrade_min } => Msg::Alter {
                     from: name[from as usize],
                     epoch,
                     pepoch,
                     isr: mask(isr),
                     add: name[add as usize],
                     incarnation,
+                    degrade_min,
                 },
                 Msg::Truncate { to, epoch, end } => Msg::Truncate { to: name[to as usize], epoch, end },
             })
@@ -83,8 +91,8 @@ impl State {
                     h.bytes(&[1, to, epoch, base, prev, record, hw, unclean])
                 }
                 Some(Msg::Ack { from, epoch, incarnation, end }) => h.bytes(&[2, from, epoch, incarnation, end]),
-                Some(Msg::Alter { from, epoch, pepoch, isr, add, incarnation }) => {
-                    h.bytes(&[3, from, epoch, pepoch, isr, add, incarnation])
+                Some(Msg::Alter { from, epoch, pepoch, isr, add, incarnation, degrade_min }) => {
+                    h.bytes(&[3, from, epoch, pepoch, isr, add, incarnation, degrade_min])
                 }
                 Some(Msg::Truncate { to, epoch, end }) => h.bytes(&[4, to, epoch, end]),
             }

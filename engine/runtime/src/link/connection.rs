@@ -303,8 +303,8 @@ impl Outbox {
 
     /// Encodes `message` as a frame and queues it.
     ///
-    /// The message is dropped if the connection's version cannot represent it. That happens only if the peer is too old
-    /// for the cluster, and is about to exit.
+    /// The message is dropped if the connection's version cannot represent it. Until its version is finalized, a
+    /// message must therefore be one that the peer can do without.
     pub fn push(&self, local: Sender, message: &impl Field) {
         match frame::encode(&local, self.version.get(), message) {
             Some(chunks) => self.push_chunks(chunks),

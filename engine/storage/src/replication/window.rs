@@ -49,6 +49,11 @@ impl CatchUpWindow {
         (self.max_bytes / 4).clamp(MIN_PIECE_BYTES, MAX_PIECE_BYTES)
     }
 
+    /// Returns true if the window is so small that its own bytes are unlikely to be the cause of a delay.
+    pub(crate) fn is_narrow(&self) -> bool {
+        self.piece_bytes() == MIN_PIECE_BYTES
+    }
+
     /// Adds a piece of [`CatchUpWindow::piece_bytes`] if there is space, and returns whether there was.
     pub(crate) fn try_add(&mut self, now: Instant, number: u64) -> bool {
         while let Some((&oldest, (_, since))) = self.pieces.first_key_value()

@@ -132,7 +132,8 @@ impl Drop for Piece {
 /// The pieces that one link has sent, and the queueing delay that they may cause.
 ///
 /// Live traffic can fill the queues by itself. The delay therefore doubles each second in which the follower's lag has
-/// not fallen, or the backlog has had less than a third of the link's bytes. Otherwise it halves again.
+/// not fallen, the backlog has had less than a third of the link's bytes, or the window has stayed narrow. Otherwise it
+/// halves again.
 #[derive(Default)]
 pub(super) struct LinkCatchUp {
     /// Each piece with its size and the time of sending, by partition and end offset.
@@ -143,6 +144,7 @@ pub(super) struct LinkCatchUp {
     /// The bytes since the last review.
     backlog_bytes: u64,
     all_bytes: u64,
+    has_had_wide_window: bool,
 }
 
 impl LinkCatchUp {
@@ -155,7 +157,10 @@ impl LinkCatchUp {
     /// records that the follower's broker misses.
     pub(super) fn on_sent(&mut self, piece: Piece, end: (PartitionId, i64), bytes: usize, lag: i64) {
         let now = piece.io.now();
-        piece.update(|it| it.window.resize(now, piece.number, bytes));
+        self.has_had_wide_window |= piece.update(|it| {
+            it.window.resize(now, piece.number, bytes);
+            !it.window.is_narrow()
+        });
         self.pieces.insert(end, (piece, bytes, now));
         self.backlog_bytes += bytes as u64;
         self.review(now, lag);
@@ -165,7 +170,9 @@ impl LinkCatchUp {
         self.delay_doublings = match self.reviewed.filter(|(at, _)| now.since(*at) < MAX_PIECE_AGE) {
             None => 0,
             Some((at, _)) if now.since(at) < REVIEW_INTERVAL => return,
-            Some((_, before)) if lag < before && 3 * self.backlog_bytes >= self.all_bytes => {
+            Some((_, before))
+                if lag < before && 3 * self.backlog_bytes >= self.all_bytes && self.has_had_wide_window =>
+            {
                 self.delay_doublings.saturating_sub(1)
             }
             Some(_) => (self.delay_doublings + 1).min(MAX_DELAY_DOUBLINGS),
@@ -173,6 +180,7 @@ impl LinkCatchUp {
         self.reviewed = Some((now, lag));
         self.backlog_bytes = 0;
         self.all_bytes = 0;
+        self.has_had_wide_window = false;
         self.pieces.retain(|_, (.., sent_at)| now.since(*sent_at) < MAX_PIECE_AGE);
     }
 
@@ -197,13 +205,15 @@ mod tests {
     fn the_allowed_delay_rises_only_while_the_copy_is_starved() {
         let mut link = LinkCatchUp::default();
         let mut now = Instant::default();
-        let doublings = [(90, 50), (80, 50), (85, 50), (84, 10), (70, 50), (60, 50)].map(|(lag, backlog_bytes)| {
-            now = now + REVIEW_INTERVAL;
-            link.on_append(100);
-            link.backlog_bytes = backlog_bytes;
-            link.review(now, lag);
-            link.delay_doublings
-        });
-        assert_eq!(doublings, [0, 0, 1, 2, 1, 0]);
+        let doublings =
+            [(90, 50), (80, 50), (85, 50), (84, 10), (70, 50), (60, 50), (50, 50)].map(|(lag, backlog_bytes)| {
+                now = now + REVIEW_INTERVAL;
+                link.on_append(100);
+                link.backlog_bytes = backlog_bytes;
+                link.has_had_wide_window = lag != 50;
+                link.review(now, lag);
+                link.delay_doublings
+            });
+        assert_eq!(doublings, [0, 0, 1, 2, 1, 0, 1]);
     }
 }

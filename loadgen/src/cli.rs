@@ -312,7 +312,7 @@ pub(crate) struct ProduceArgs {
     /// value does not follow the schema
     #[arg(long, value_name = "ID")]
     pub(crate) schema_id: Option<u32>,
-    /// Use an idempotent producer on each connectionpotent producer on each connection
+    /// Use an idempotent producer on each connection
     #[arg(long)]
     pub(crate) idempotent: bool,
     /// Allow other producers to write to the same partitions. loadgen then checks only that the offsets of its records

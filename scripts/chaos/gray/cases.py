@@ -27,7 +27,8 @@ COPY_MB_PER_S = 25
 PLAIN_COPY_S = {"network": 18, "disk": 20}
 PEER_LINKS = both_ways(SICK, HEALTHY)
 # A node that has stopped working altogether has other causes than `node_slow`.
-STOPPED = (NODE_SLOW, "node_fenced", "node_unreachable", "core_stalled", "disk_failed", "disk_full", "directory_full")
+STOPPED = (NODE_SLOW, "node_down", "node_fenced", "node_unreachable", "core_stalled")
+STOPPED += ("disk_failed", "disk_full", "directory_full")
 
 
 @dataclass

@@ -722,7 +722,7 @@ impl Shard {
         self.purgatory.cancel(requester);
     }
 
-    /// Returns the number of produced batches, and of fetches from the remote tier, that are waiting on this shard.
+    /// Returns about how many produce requests, and fetches from the remote tier, are waiting on this shard.
     pub fn waiting(&self) -> usize {
         self.purgatory.waiting() + self.commit_timeouts.waiting() + self.parked.waiting()
     }

@@ -36,10 +36,10 @@ impl CommitTimeouts {
         }
     }
 
-    /// Returns the number of waiting batches.
+    /// Returns the most batches that wait in one partition. At least as many requests are waiting.
     pub(crate) fn waiting(&self) -> usize {
         let mut partitions = self.context.partitions.borrow_mut();
-        self.watched.borrow().iter().filter_map(|id| Some(partitions.get_mut(id)?.waiters().len())).sum()
+        self.watched.borrow().iter().filter_map(|id| Some(partitions.get_mut(id)?.waiters().len())).max().unwrap_or(0)
     }
 
     /// Task that fails overdue batches with `REQUEST_TIMED_OUT`. Never returns.

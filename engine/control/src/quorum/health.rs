@@ -24,7 +24,10 @@ const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(850);
 /// A verdict is dropped when this many reports in a row have had no answer.
 const MAX_UNANSWERED_REPORTS: u32 = 8;
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+/// After an overdue large probe, the next comes in half of that, because a narrow link delays no small one.
 const PROBES_PER_LARGE_PROBE: u32 = 10;
+/// After a longer pause of the process, its connections may have been closed.
+const MAX_HARMLESS_PAUSE: Duration = Duration::from_secs(2);
 /// The longest round trip that is put down to distance. Probes begin after a fault, so all of them may be delayed.
 const MAX_ROUND_TRIP: Duration = Duration::from_millis(150);
 /// For how long a broker is probed after a commit or a probe has waited for it.
@@ -78,6 +81,9 @@ impl ProbedLink {
                 self.waiting_since.set(None);
                 self.min_round_trip.update(|min| min.min(io.now().since(since)));
                 connection = Some(open);
+                if number == 0 && self.counted_until.get() > since {
+                    number = PROBES_PER_LARGE_PROBE / 2;
+                }
             }
             number = (number + 1) % PROBES_PER_LARGE_PROBE;
             io.sleep(PROBE_INTERVAL).await;
@@ -91,6 +97,7 @@ pub(super) struct HealthMonitor {
     /// Measures everything but the probes. `None` until the node serves.
     pub source: Option<Box<dyn FnMut() -> HealthReport>>,
     reported_at: Instant,
+    polled_at: Instant,
     unanswered_reports: u32,
     wants_probes: bool,
     /// When a commit or a probe last waited for each broker.
@@ -105,9 +112,19 @@ impl HealthMonitor {
         io.stats().replication.slow_brokers.set(verdict.slow);
     }
 
-    /// Returns the next report if it is due, and starts and stops probes.
-    pub(super) fn poll(&mut self, io: &Io, image: &MetadataImage, peers: &Rc<Peers<Message>>) -> Option<HealthReport> {
+    /// Returns the next report if it is due, and starts and stops probes. Call it at least every `interval`.
+    pub(super) fn poll(
+        &mut self,
+        io: &Io,
+        image: &MetadataImage,
+        peers: &Rc<Peers<Message>>,
+        interval: Duration,
+    ) -> Option<HealthReport> {
         let now = io.now();
+        // The report of a pause must not be lost, so it waits for new connections.
+        if now.since(std::mem::replace(&mut self.polled_at, now)) > interval + MAX_HARMLESS_PAUSE {
+            self.reported_at = now;
+        }
         let mut report = self.source.as_mut().filter(|_| now.since(self.reported_at) >= MIN_REPORT_INTERVAL)?();
         self.reported_at = now;
         self.unanswered_reports += 1;

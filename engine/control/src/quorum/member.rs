@@ -621,7 +621,7 @@ impl Member {
             let mut voters: BTreeSet<i32> = config.controllers.keys().chain(image.voters.keys()).copied().collect();
             voters.extend(self.hints.borrow().1.keys());
             voters.extend(self.discovery.nodes().into_iter().map(|(id, _)| id));
-            if let Some(report) = self.health.borrow_mut().poll(io, &image, peers) {
+            if let Some(report) = self.health.borrow_mut().poll(io, &image, peers, config.timing.heartbeat) {
                 voters.iter().for_each(|voter| peers.send(*voter, Message::Health(report.clone())));
             }
             for voter in voters.into_iter().filter(|_| !is_stuck) {

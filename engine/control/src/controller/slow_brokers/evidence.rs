@@ -13,7 +13,7 @@ const COMPARABLE_FACTOR: u32 = 4;
 const SLOW_DISK_FACTOR: f64 = 8.0;
 /// A load is similar to another if it is at most this many times as high.
 const SIMILAR_LOAD_FACTOR: f64 = 1.3;
-/// No healthy disk is busy with fewer bytes per second.
+/// Below this many bytes per second, a disk is rarely busy, and a comparable load counts as similar.
 const MIN_BUSY_DISK_RATE: f64 = 4e6;
 /// No healthy network is busy with fewer bytes per second.
 const MIN_BUSY_NETWORK_RATE: f64 = 1e6;
@@ -148,12 +148,9 @@ fn unless_paused(delay: Delay, reports: &Reports) -> Delay {
 
 /// Returns true if the disk of `other` shows that the load of `suspect` can be written much faster.
 fn is_faster_disk(other: &Reports, suspect: &Reports) -> bool {
-    let is_within = |factor: f64, count: fn(&HealthReport) -> u64| suspect.rate(count) <= factor * other.rate(count);
-    let has_similar_load = match suspect.rate(|it| it.written_bytes) < MIN_BUSY_DISK_RATE {
-        true => is_within(COMPARABLE_FACTOR.into(), |it| it.writes),
-        false => {
-            is_within(SIMILAR_LOAD_FACTOR, |it| it.writes) && is_within(SIMILAR_LOAD_FACTOR, |it| it.written_bytes)
-        }
-    };
+    let is_light = suspect.rate(|it| it.written_bytes) < MIN_BUSY_DISK_RATE;
+    let factor = if is_light { COMPARABLE_FACTOR.into() } else { SIMILAR_LOAD_FACTOR };
+    let is_within = |count: fn(&HealthReport) -> u64| suspect.rate(count) <= factor * other.rate(count);
+    let has_similar_load = is_within(|it| it.writes) && is_within(|it| it.written_bytes);
     has_similar_load && suspect.write_latency() >= SLOW_DISK_FACTOR * other.write_latency()
 }

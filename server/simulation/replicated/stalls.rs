@@ -45,7 +45,9 @@ fn deletions_that_wait_for_a_replica_hold_up_no_other_request() {
     };
     run_scenario(1, 1, &[Topic::Short, Topic::Kept], prepare, |cluster, clients, _| {
         // A leader that is elected below the minimum ISR size serves no consumer, so the survivor must lead already.
-        ScenarioClient { cluster, clients, partition_id: (Topic::Kept, 0) }.move_to(&[1, 2, 3], 3);
+        for topic in [Topic::Short, Topic::Kept] {
+            ScenarioClient { cluster, clients, partition_id: (topic, 0) }.move_to(&[1, 2, 3], 3);
+        }
         cluster.world.run_for(ms(500));
         // One crashed broker stays in the ELR and has the records to be deleted, so DeleteRecords waits.
         cluster.brokers()[1..].iter().for_each(|broker| cluster.world.crash(broker.broker, CrashKind::Kill));

@@ -64,7 +64,8 @@ fn rebalance(rig: &mut Rig) {
     let producer = rig.produce("uneven", 6, Traffic { records_per_second: 250, ..HEAVY });
     rig.run_for(seconds(2));
     producer.stop();
-    rig.run_for(seconds(2));
+    // Otherwise the detector would compare the limited disks with the faster ones that took this burst.
+    rig.run_for(seconds(20));
     apply_limit(rig, Limit::Disks, 2_000);
     rig.retry("start a rebalance", async |router| {
         operations::attempt(router, OperationsRequest::Start { goal: Goal::Rebalance, throttle: Some(0) }).await

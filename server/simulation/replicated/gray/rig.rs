@@ -164,6 +164,15 @@ impl Rig {
         }
         assert!(cluster.world.run_until(seconds(20), || cluster.brokers().iter().all(Broker::is_ready)));
         let mut rig = Rig { cluster, setup, sick: 0, producers: Vec::new(), seen: Observations::default() };
+        if setup.policy == Policy::LevelOne {
+            // The brokers are upgraded, but level 2 is not finalized.
+            for id in 1..=setup.nodes {
+                rig.stop(id);
+                rig.broker(id).set_setting(MAX_VERSION, None);
+                rig.start_broker(id);
+            }
+            rig.run_for(seconds(2));
+        }
         rig.wait_for("the first election", seconds(10), |rig| {
             rig.controller().is_some() && (1..=setup.nodes).all(|id| !rig.image().is_fenced(id))
         });

@@ -114,7 +114,12 @@ pub(crate) struct SlowBrokerDetector {
 impl SlowBrokerDetector {
     /// Notes the registrations, fencings and degradations in `image`.
     pub(crate) fn observe(&mut self, now: Instant, image: &MetadataImage) {
-        self.brokers.retain(|id, it| image.incarnation(*id) == Some(it.incarnation));
+        let ended = self.brokers.extract_if(.., |id, it| image.incarnation(*id) != Some(it.incarnation));
+        let ended = Vec::from_iter(ended.map(|(id, _)| id));
+        self.verdict.slow.retain(|it| !ended.contains(&it.id));
+        for id in ended {
+            self.brokers.values_mut().for_each(|it| it.reports.forget_peer(id));
+        }
         let is_unresponsive = |id: &i32| image.brokers[id].status.fence == Some(FenceReason::Unresponsive);
         let has_failed_recently =
             |(id, it): &(&i32, &History)| is_unresponsive(id) && now.since(it.reported_at) < WINDOW;

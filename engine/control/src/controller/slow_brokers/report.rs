@@ -82,6 +82,14 @@ impl Reports {
         self.0.retain(|(at, _)| now.since(*at) < WINDOW);
     }
 
+    /// Removes the measurements of broker `id`, which say nothing about its next process.
+    pub(super) fn forget_peer(&mut self, id: i32) {
+        for (_, report) in &mut self.0 {
+            report.waits.remove(&id);
+            report.probe_delays.remove(&id);
+        }
+    }
+
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = &HealthReport> {
         self.0.iter().map(|(_, report)| report)
     }

@@ -202,3 +202,12 @@ fn a_broker_recovers_with_a_long_heartbeat_interval() {
     }
     assert_eq!(cluster.returns, 1);
 }
+
+#[test]
+fn old_reports_of_other_brokers_do_not_degrade_a_restarted_one() {
+    let mut cluster = Cluster::new(3);
+    assert_eq!(cluster.run(15, slow_links(1)), [(1, SlowCause::Network)]);
+    cluster.apply(MetadataRecord::RegisterBroker(Broker { id: 1, incarnation: Uuid([1; 16]), ..Broker::default() }));
+    assert!(cluster.named().is_empty());
+    assert_eq!(cluster.run(2, healthy), []);
+}

@@ -68,6 +68,8 @@ struct History {
     fenced_at: Vec<Instant>,
     /// When the broker last reported a pause of a second or more.
     paused_at: Option<Instant>,
+    /// The same for an overdue write.
+    stalled_at: Option<Instant>,
     slowness: Option<Slowness>,
     relapses: u32,
     recovered_at: Option<Instant>,
@@ -95,8 +97,9 @@ impl History {
         self.fenced_at.push(now);
         // A broker of version 1 sends no reports, and could never recover.
         if self.fenced_at.len() > 1 && self.reports.iter().next().is_some() {
-            let has_paused = self.paused_at.is_some_and(|at| now.since(at) < FENCING_PERIOD);
-            self.name(now, if has_paused { SlowCause::Pauses } else { SlowCause::Network });
+            let symptoms = [(self.paused_at, SlowCause::Pauses), (self.stalled_at, SlowCause::Disk)];
+            let recent = symptoms.into_iter().find(|(at, _)| at.is_some_and(|at| now.since(at) < FENCING_PERIOD));
+            self.name(now, recent.map_or(SlowCause::Network, |(_, cause)| cause));
         }
     }
 }
@@ -146,6 +149,7 @@ impl SlowBrokerDetector {
     pub(crate) fn on_report(&mut self, now: Instant, id: i32, incarnation: Uuid, report: HealthReport) {
         if let Some(history) = self.brokers.get_mut(&id).filter(|it| it.incarnation == incarnation) {
             history.paused_at = (report.paused >= Duration::from_secs(1)).then_some(now).or(history.paused_at);
+            history.stalled_at = (report.overdue >= Duration::from_secs(1)).then_some(now).or(history.stalled_at);
             history.reported_at = now;
             history.reports.add(now, report);
         }

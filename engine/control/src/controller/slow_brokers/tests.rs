@@ -211,3 +211,15 @@ fn old_reports_of_other_brokers_do_not_degrade_a_restarted_one() {
     assert!(cluster.named().is_empty());
     assert_eq!(cluster.run(2, healthy), []);
 }
+
+#[test]
+fn fencings_after_rare_disk_stalls_name_the_disk() {
+    let mut cluster = Cluster::new(3);
+    for fence in [Some(FenceReason::Unresponsive), None, Some(FenceReason::Unresponsive)] {
+        cluster.run(30, healthy);
+        cluster.run(1, |id, report| report.overdue = 3 * SECOND * u32::from(id == 3));
+        let status = BrokerStatus { fence, ..BrokerStatus::default() };
+        cluster.apply(MetadataRecord::BrokerStatus { id: 3, status });
+    }
+    assert_eq!(cluster.run(1, healthy), [(3, SlowCause::Disk)]);
+}

@@ -272,11 +272,14 @@ impl TopicChanges {
     }
 }
 
-/// Returns a warning if the cause or the treatment of a slow broker is new. New measurements alone are no event.
+/// Returns a warning if the cause or the treatment of a slow broker is new, or if the verdict has brought the first
+/// evidence. Later measurements are no event.
 fn describe_slowness(old: Option<&SlowNode>, new: &SlowNode) -> Option<String> {
     // At a recovery, the metadata can change before the verdict.
     let is_same_treatment = |old: &SlowNode| old.treatment == new.treatment || new.treatment == Treatment::Pending;
-    if old.is_some_and(|old| is_same_treatment(old) && (old.cause == new.cause || new.cause.is_none())) {
+    let is_same_cause = |old: &SlowNode| old.cause == new.cause || new.cause.is_none();
+    let adds_evidence = |old: &SlowNode| old.verdict.is_none() && !new.evidence().is_empty();
+    if old.is_some_and(|old| is_same_treatment(old) && is_same_cause(old) && !adds_evidence(old)) {
         return None;
     }
     let id = new.id;
@@ -426,7 +429,7 @@ fn log_features(io: &Io, before: &MetadataImage, after: &MetadataImage) {
 
 #[cfg(test)]
 mod tests {
-    use engine_runtime::stats::health::SlowCause;
+    use engine_runtime::stats::health::{SlowBroker, SlowCause};
 
     use super::*;
 
@@ -438,6 +441,17 @@ mod tests {
         assert!(describe_slowness(None, &named).unwrap().starts_with("broker 2 is slow (disk): it is not degraded"));
         assert!(describe_slowness(Some(&named), &degraded).unwrap().contains("it is degraded"));
         assert_eq!(describe_slowness(Some(&degraded), &degraded), None);
+        let verdict = SlowBroker {
+            id: 2,
+            cause: SlowCause::Disk,
+            delay_percent: 40,
+            peers: Vec::new(),
+            fencings: 0,
+            recovers_in: std::time::Duration::ZERO,
+        };
+        let measured = SlowNode { verdict: Some(verdict), ..node(Treatment::Degraded) };
+        assert!(describe_slowness(Some(&degraded), &measured).unwrap().contains("40 %"));
+        assert_eq!(describe_slowness(Some(&measured), &measured), None);
         assert_eq!(describe_recovery(&degraded, Some(&degraded)), None);
         assert_eq!(describe_slowness(Some(&degraded), &named), None);
         assert!(describe_recovery(&degraded, Some(&named)).unwrap().starts_with("broker 2 is no longer degraded"));

@@ -388,7 +388,7 @@ impl Core {
     async fn let_degraded_brokers_rejoin(&self, member: &Member) {
         let id = self.config().node_id;
         let image = member.image();
-        if !image.conditions.keys().any(|other| *other != id && image.is_degraded(*other)) {
+        if !image.conditions.keys().any(|other| *other != id && image.is_degraded(*other) && !image.is_fenced(*other)) {
             return;
         }
         tracing::info!("another broker is degraded; waiting for it to rejoin the ISRs before this broker stops");

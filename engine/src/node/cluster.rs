@@ -13,7 +13,7 @@ use engine_control::controller::{ControllerReply, ControllerRequest};
 use engine_control::quorum::METADATA_DIRECTORY;
 use engine_control::quorum::member::{Member, MemberEvent};
 use engine_control::quorum::storage::metadata_log::MetadataLog;
-use engine_metadata::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint, NodeInfo};
+use engine_metadata::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint, FenceReason, NodeInfo};
 use engine_metadata::metadata::configs::broker_configs::ConfigSource;
 use engine_metadata::metadata::degraded::{BrokerCondition, MIN_COPIES};
 use engine_metadata::metadata::features::local_node_info;
@@ -179,9 +179,14 @@ fn warn_about_shutdown(image: &MetadataImage, own: i32) {
     }
 }
 
+/// Returns true if broker `id` is degraded and may still be running. Its fault can get it fenced from time to time.
+fn may_rejoin(image: &MetadataImage, id: i32) -> bool {
+    image.is_degraded(id) && image.brokers[&id].status.fence.is_none_or(|reason| reason == FenceReason::Unresponsive)
+}
+
 /// Returns true if an ISR needs a running, degraded broker to rejoin, so that it can spare broker `own`.
 fn needs_degraded_broker(image: &MetadataImage, own: i32) -> bool {
-    let can_rejoin = |id: &i32| *id != own && image.is_degraded(*id) && !image.is_fenced(*id);
+    let can_rejoin = |id: &i32| *id != own && may_rejoin(image, *id);
     image.conditions.keys().any(can_rejoin)
         && image.topics.values().any(|topic| {
             let min = image.min_insync_replicas(topic);
@@ -388,7 +393,7 @@ impl Core {
     async fn let_degraded_brokers_rejoin(&self, member: &Member) {
         let id = self.config().node_id;
         let image = member.image();
-        if !image.conditions.keys().any(|other| *other != id && image.is_degraded(*other) && !image.is_fenced(*other)) {
+        if !image.conditions.keys().any(|other| *other != id && may_rejoin(&image, *other)) {
             return;
         }
         tracing::info!("another broker is degraded; waiting for it to rejoin the ISRs before this broker stops");

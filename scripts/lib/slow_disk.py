@@ -73,7 +73,7 @@ class SlowDisk:
     def full(self):
         filler = self.path / "filler"
         disk = os.statvfs(self.path)
-        # ext4 keeps the blocks of an allocation that fails for lack of space.
+        # ext4 keeps the blocks of an allocation that fails on a full disk.
         subprocess.run(["fallocate", "-l", str(disk.f_blocks * disk.f_frsize), filler], stderr=subprocess.DEVNULL)
         assert os.statvfs(self.path).f_bavail < 256, "the disk is not full"
         yield

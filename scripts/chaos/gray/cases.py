@@ -136,7 +136,7 @@ def catch_up(limit, lab):
     with lab.disk.slowed(mb_per_s=COPY_MB_PER_S) if lab.disk else lab.network.narrow_downlink(SICK, 8 * COPY_MB_PER_S):
         lab.start(SICK).wait_until_started()
         start = time.monotonic()
-        # The other topic is idle at first, so the node lacks none of its records and could rejoin at once.
+        # The other topic is idle at first, so the node misses none of its records and could rejoin at once.
         seconds_until(lambda: lab.is_in_sync(["other"]), 4)
         writer = lab.start_writer("other", 40)
         eventually(lambda: lab.is_in_sync(["backlog"]), 90, 0.5)

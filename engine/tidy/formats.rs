@@ -14,13 +14,14 @@ const FROZEN: &[(&str, &str)] = &[
 ];
 
 /// The sources that can define a format of a node.
-const NODE_SOURCES: [&str; 9] = [
+const NODE_SOURCES: [&str; 10] = [
     "engine/control/src",
     "engine/coordinator/src",
     "engine/credentials/src",
     "engine/metadata/src",
     "engine/runtime/src",
     "engine/src",
+    "engine/replication/src",
     "engine/storage/src",
     "server/broker/src",
     "server/registry/src",

@@ -6,19 +6,27 @@ use std::path::{Path, PathBuf};
 use crate::root;
 
 /// The source folders of the engine's crates.
-const ENGINE_SOURCES: [&str; 6] = [
+const ENGINE_SOURCES: [&str; 7] = [
     "engine/runtime/src",
     "engine/metadata/src",
     "engine/coordinator/src",
     "engine/control/src",
+    "engine/replication/src",
     STORAGE,
     "engine/src",
 ];
 const STORAGE: &str = "engine/storage/src";
 
 /// The libraries below `engine` whose modules are in [`LAYERS`].
-const LOWER_CRATES: [&str; 6] =
-    ["wire", "engine_runtime", "engine_metadata", "engine_coordinator", "engine_control", "engine_storage"];
+const LOWER_CRATES: [&str; 7] = [
+    "wire",
+    "engine_runtime",
+    "engine_metadata",
+    "engine_coordinator",
+    "engine_control",
+    "engine_replication",
+    "engine_storage",
+];
 
 /// The engine's layers, lowest first. A module may use only modules of lower layers, not of its own layer.
 const LAYERS: &[&[&str]] = &[
@@ -27,7 +35,7 @@ const LAYERS: &[&[&str]] = &[
     &["stats"],
     &["io"],
     &["link"],
-    &["ids", "scram"],
+    &["ids", "offsets", "scram"],
     &["metadata", "fetching", "coordinator"],
     &["controller", "log", "sharing"],
     &["quorum", "replication", "remote"],
@@ -413,12 +421,16 @@ fn needed_packages(package: &str) -> BTreeSet<String> {
 /// Crates that do not need each other compile in parallel, and a change in one does not rebuild the other.
 #[test]
 fn crates_depend_only_on_what_they_may_know() {
-    let allowed: [(&str, &[&str]); 5] = [
+    let allowed: [(&str, &[&str]); 6] = [
         ("loadgen", &["engine/client", "engine/credentials", "engine/runtime", "engine/wire"]),
         ("engine/metadata", &["engine/runtime", "engine/wire"]),
         ("engine/coordinator", &["engine/runtime", "engine/wire"]),
         ("engine/control", &["engine/metadata", "engine/runtime", "engine/wire"]),
-        ("engine/storage", &["engine/coordinator", "engine/metadata", "engine/runtime", "engine/wire"]),
+        ("engine/replication", &["engine/metadata", "engine/runtime", "engine/wire"]),
+        (
+            "engine/storage",
+            &["engine/coordinator", "engine/metadata", "engine/replication", "engine/runtime", "engine/wire"],
+        ),
     ];
     for (package, allowed) in allowed {
         assert_eq!(Vec::from_iter(needed_packages(package)), allowed, "the dependencies of {package}");

@@ -32,8 +32,8 @@ use corelog_broker::security::node::SecurityConfig;
 use corelog_broker::security::stores::read_file;
 use engine::node::{BypassPolicy, ChosenClusterId, ClusterConfig, JournalLocation, MaxDisk};
 use engine_metadata::metadata::configs::broker_configs::is_secret;
+use engine_replication::replication::ReplicationTimeouts;
 use engine_runtime::io::linux::{DirectIo, IoBackend};
-use engine_storage::replication::ReplicationTimeouts;
 
 use self::container::ContainerSettings;
 use self::environment::Environment;

@@ -106,7 +106,7 @@ fn setting_row(config: &reference::ConfigReference) -> String {
         Some(value) if config.name == "replica.lag.time.max.ms" => {
             format!(
                 "`{}` in a cluster, otherwise `{value}`",
-                engine_storage::replication::ReplicationTimeouts::default().lag.as_millis()
+                engine_replication::replication::ReplicationTimeouts::default().lag.as_millis()
             )
         }
         Some(value) => format!("`{value}`"),

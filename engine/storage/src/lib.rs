@@ -11,5 +11,4 @@ extern crate engine_runtime;
 
 pub mod log;
 pub mod remote;
-pub mod replication;
 pub mod shard;

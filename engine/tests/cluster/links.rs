@@ -4,13 +4,13 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
+use engine_replication::replication::message::Message;
 use engine_runtime::io::sim::{Faults, World};
 use engine_runtime::io::{Class, Io, Stream};
 use engine_runtime::link::connection::{LINK_TIMEOUT, Outbox};
 use engine_runtime::link::field::{Decoder, Field};
 use engine_runtime::link::frame::{self, HEADER_BYTES, Sender};
 use engine_runtime::link::reader::FrameReader;
-use engine_storage::replication::message::Message;
 
 use crate::cluster::{encode_frame, ms};
 

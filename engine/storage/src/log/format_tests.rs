@@ -4,6 +4,9 @@
 
 use std::path::Path;
 
+use engine_replication::offsets::StoredWatermark;
+use engine_replication::offsets::compaction_bounds::Bounds;
+use engine_replication::offsets::leader_epochs::LeaderEpochs;
 use engine_runtime::io::buffer::arena::Arena;
 use engine_runtime::io::sim::{Faults, World};
 use engine_runtime::link::golden::Samples;
@@ -20,9 +23,7 @@ use super::producers::aborted::AbortedTransaction;
 use super::producers::changes::ProducerChanges;
 use super::recovery::append_times::{AppendTimeIndex, TimeSpan};
 use super::recovery::checkpoint::{Checkpoint, ReplayStart};
-use super::recovery::compaction_bounds::Bounds;
-use super::recovery::leader_epochs::LeaderEpochs;
-use super::recovery::log_checkpoint::{LogCheckpoint, StoredWatermark};
+use super::recovery::log_checkpoint::LogCheckpoint;
 use super::segment::extent::Extent;
 use super::segment::offset_index::ChecksumRange;
 use super::segment::{SavedProducers, Segment};

@@ -23,11 +23,11 @@ pub mod producers;
 pub mod recovery;
 pub mod segment;
 
+pub use engine_replication::offsets::StoredWatermark;
+pub use engine_replication::offsets::compaction_bounds::Bounds as CompactionBounds;
+pub use engine_replication::offsets::leader_epochs::LeaderEpochs;
 pub use engine_runtime::ids::PartitionId;
 pub use partition::Log;
-pub use recovery::compaction_bounds::Bounds as CompactionBounds;
-pub use recovery::leader_epochs::LeaderEpochs;
-pub use recovery::log_checkpoint::StoredWatermark;
 
 #[cfg(test)]
 mod format_tests;

@@ -9,12 +9,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use engine_replication::replication::message::AppendResponse;
+use engine_replication::replication::window::CatchUpWindow;
 use engine_runtime::io::{Instant, Io};
 use futures_lite::future::or;
 
 use crate::log::PartitionId;
-use crate::replication::message::AppendResponse;
-use crate::replication::window::CatchUpWindow;
 
 /// The time that a backlog may spend in queues, as long as that lets the copy advance.
 const QUEUE_DELAY: Duration = Duration::from_millis(20);

@@ -12,6 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine_metadata::metadata::brokers::Broker;
+use engine_replication::replication::BrokerIncarnation;
+use engine_replication::replication::message::AppendResponse;
 use engine_runtime::io::Instant;
 use engine_runtime::io::local::{self, FifoLock, Notify};
 use engine_runtime::link::connection::{Outbox, Route};
@@ -22,8 +24,6 @@ use wire::protocol::Uuid;
 use super::catch_up::LinkCatchUp;
 use super::message::Reply;
 use crate::log::PartitionId;
-use crate::replication::BrokerIncarnation;
-use crate::replication::message::AppendResponse;
 
 /// Returns the run of a broker's process that `sender` identifies.
 pub(super) fn incarnation_of(sender: Sender) -> BrokerIncarnation {

@@ -7,13 +7,13 @@ pub(super) mod lease;
 
 use std::rc::Rc;
 
+use engine_replication::replication::{LogView, Replica};
 use engine_runtime::io::Instant;
 use follower_link::FollowerLink;
 use lease::LeaseState;
 
 use super::link::{LeaderLink, Link};
 use crate::log::Log;
-use crate::replication::{LogView, Replica};
 
 /// The replication state of one partition.
 pub(super) struct Replicated {

@@ -1,7 +1,7 @@
 //! The replication service, which connects a shard's partitions to the replication protocol: leadership, the high
 //! watermark and ISR changes.
 //!
-//! [`crate::replication`] makes the decisions; this module applies them to partitions, clients and coordinators. The
+//! [`engine_replication::replication`] makes the decisions; this module applies them to partitions, clients and coordinators. The
 //! state of each replica is in `replica_state`, because the partition reads it.
 //!
 //! [`Replication`] is the entry point, and exists only in a cluster. `Replication::new` builds its parts in dependency
@@ -36,6 +36,7 @@ pub use dialer::Dialer;
 use disk_watcher::DiskWatcher;
 use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::partitions::{IsrChange, PartitionState};
+use engine_replication::replication::ReplicationTimeouts;
 use engine_runtime::io::local::Receiver;
 use engine_runtime::io::{Class, Instant, Io, LocalFuture, Stream};
 use engine_runtime::link::connection::ShardPeer;
@@ -59,7 +60,6 @@ use super::partition::Partition;
 use super::replica_state::lease::LeaseState;
 use super::storage::hung_disks::HungDisks;
 use crate::log::PartitionId;
-use crate::replication::ReplicationTimeouts;
 
 /// The parameters that only a shard in a cluster needs.
 pub struct ReplicationStart {

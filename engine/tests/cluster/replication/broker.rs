@@ -8,12 +8,12 @@ use bytes::{Buf, Bytes};
 use engine_control::controller::brokers::Registration;
 use engine_control::controller::sessions::{Heartbeat, SessionTiming};
 use engine_metadata::metadata::{MetadataImage, brokers};
+use engine_replication::replication::lease::LeaderLease;
+use engine_replication::replication::message::{Append, AppendError, AppendResponse, Message};
+use engine_replication::replication::{BrokerIncarnation, Metadata, Replica, ReplicationTimeouts, Step};
 use engine_runtime::io::Instant;
 use engine_runtime::link::frame::Sender;
 use engine_storage::log::PartitionId;
-use engine_storage::replication::lease::LeaderLease;
-use engine_storage::replication::message::{Append, AppendError, AppendResponse, Message};
-use engine_storage::replication::{BrokerIncarnation, Metadata, Replica, ReplicationTimeouts, Step};
 
 use super::checker::Checker;
 use super::disk::Disk;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::partitions::PartitionState;
-use engine_storage::replication::Replica;
+use engine_replication::replication::Replica;
 
 use super::broker::Broker;
 use super::disk::Log;

@@ -1,7 +1,7 @@
 //! The state of a test broker that survives a restart.
 
+use engine_replication::replication::{LogView, StoredWatermark};
 use engine_storage::log::{CompactionBounds, LeaderEpochs};
-use engine_storage::replication::{LogView, StoredWatermark};
 use wire::protocol::Uuid;
 
 #[derive(Clone)]

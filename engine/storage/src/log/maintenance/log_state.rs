@@ -7,6 +7,7 @@
 use std::io;
 
 use bytes::Bytes;
+use engine_replication::offsets::leader_epochs::LeaderEpochs;
 use engine_runtime::io::Io;
 use wire::record::batch::batches;
 
@@ -17,7 +18,6 @@ use crate::log::partition::reader::OpenSegments;
 use crate::log::producers::changes::ProducerChanges;
 use crate::log::producers::state::ProducerStates;
 use crate::log::recovery::append_times::{AppendTimeIndex, AppendTimes, TimeSpan};
-use crate::log::recovery::leader_epochs::LeaderEpochs;
 
 /// The leader epochs, the producer state and the append times before some offset of a log.
 #[derive(Debug, Clone, Default)]

@@ -26,6 +26,9 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use engine_coordinator::fetching::watch::WatchList;
+use engine_replication::offsets::StoredWatermark;
+use engine_replication::offsets::compaction_bounds::Bounds;
+use engine_replication::offsets::leader_epochs::LeaderEpochs;
 pub(in crate::log) use truncate::RetainedPrefix;
 use wire::record::TimestampType;
 use wire::record::batch::{BatchView, batches, set_base_offset, set_leader_epoch, set_max_timestamp_and_type};
@@ -47,9 +50,7 @@ use crate::log::producers::aborted::AbortedTransaction;
 use crate::log::producers::cache::ProducerMemory;
 use crate::log::producers::state::{CompletedTransaction, ProducerStates};
 use crate::log::recovery::append_times::{AppendTimeIndex, TimeSpan};
-use crate::log::recovery::compaction_bounds::Bounds;
-use crate::log::recovery::leader_epochs::LeaderEpochs;
-use crate::log::recovery::log_checkpoint::{LogCheckpoint, StoredWatermark};
+use crate::log::recovery::log_checkpoint::LogCheckpoint;
 use crate::log::segment::chunk::Chunk;
 use crate::log::segment::{ActiveSegment, Segment, SegmentName, SegmentWrite};
 

@@ -7,6 +7,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use engine_replication::offsets::compaction_bounds::Bounds;
 use wire::record::BatchBuilder;
 use wire::record::batch::BatchView;
 use wire::record::crc;
@@ -14,7 +15,6 @@ use wire::record::crc;
 use super::Log;
 use super::tail::Tail;
 use crate::log::journal::Journal;
-use crate::log::recovery::compaction_bounds::Bounds;
 
 /// Byte range of the CRC in a batch header. The CRC covers everything after it.
 const CRC: Range<usize> = 17..21;

@@ -1,12 +1,13 @@
 //! The per-log state stored in a checkpoint, and its encoding.
 
 use bytes::{Buf, BufMut};
+use engine_replication::offsets::StoredWatermark;
+use engine_replication::offsets::compaction_bounds::Bounds;
+use engine_replication::offsets::leader_epochs::LeaderEpochs;
 use engine_runtime::limits::is_plausible_count;
 use wire::protocol::Uuid;
 
 use super::append_times::AppendTimes;
-use super::compaction_bounds::Bounds;
-use super::leader_epochs::LeaderEpochs;
 use crate::log::PartitionId;
 use crate::log::producers::changes::ProducerChanges;
 use crate::log::segment::Segment;
@@ -16,25 +17,6 @@ use crate::log::segment::Segment;
 const IS_SUSPENDED: u8 = 1;
 const HAS_COMMITTED: u8 = 2;
 const HAS_APPEND_TIMES: u8 = 4;
-
-/// A replica's high watermark as saved in a checkpoint. The actual high watermark may have advanced since.
-///
-/// See rule R12 in `engine/docs/replication.md`.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct StoredWatermark {
-    /// All offsets below this one are committed.
-    pub high_watermark: i64,
-    /// The leader epoch of the latest unclean election known when the high watermark was saved; -1 if none.
-    ///
-    /// Used to detect a later unclean election. That invalidates the saved high watermark, because it may discard
-    /// committed records. See rule R22 in `engine/docs/replication.md`.
-    pub unclean_epoch: i32,
-}
-
-impl StoredWatermark {
-    /// The value for a replica that has not learned a high watermark yet, and for an unreplicated log.
-    pub const NONE: StoredWatermark = StoredWatermark { high_watermark: 0, unclean_epoch: -1 };
-}
 
 /// The state of one partition's log as saved in a checkpoint. Recovery starts from this state, and restores later
 /// changes by replaying the journal.

@@ -50,9 +50,7 @@ use crate::log::segment::extent::Extent;
 
 pub(crate) mod append_times;
 pub mod checkpoint;
-pub(crate) mod compaction_bounds;
 mod journal_file;
-pub(crate) mod leader_epochs;
 pub mod log_checkpoint;
 mod walk;
 

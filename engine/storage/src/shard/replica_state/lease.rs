@@ -3,11 +3,10 @@
 use std::cell::{Ref, RefCell};
 use std::time::Duration;
 
+use engine_replication::replication::lease::LeaderLease;
+use engine_replication::replication::{BrokerIncarnation, Replica};
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Instant, Io};
-
-use crate::replication::lease::LeaderLease;
-use crate::replication::{BrokerIncarnation, Replica};
 
 /// Tracks this broker's lease: the period after contact with other nodes in which it can be sure that it still leads
 /// its partitions. Once the lease expires, other leaders may have been elected.

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use engine_metadata::metadata::session_timing::SessionTiming;
 use engine_metadata::metadata::{Settings, features};
+use engine_replication::replication::ReplicationTimeouts;
 use engine_runtime::link::connection::Greeting;
 use engine_runtime::link::frame::Sender;
 use engine_runtime::version::VersionOffer;
 
-use crate::replication::ReplicationTimeouts;
 use crate::shard::context::ShardContext;
 
 /// Interval at which a leader checks partitions that have data to replicate or may need an ISR change. The check also

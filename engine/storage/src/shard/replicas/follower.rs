@@ -10,6 +10,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_replication::replication::message::{Append, AppendError, AppendResponse};
+use engine_replication::replication::{ReplicationTimeouts, Step};
 use engine_runtime::io::{BYTES_PER_COST, YieldBudget};
 use engine_runtime::limits::MAX_REPLICATED_OFFSET;
 use futures_lite::future::or;
@@ -24,8 +26,6 @@ use crate::log::partition::direct::QueueLevel;
 use crate::log::partition::{SharedLog, replication};
 use crate::log::recovery::append_times::TimeSpan;
 use crate::log::{CompactionBounds, Log, PartitionId};
-use crate::replication::message::{Append, AppendError, AppendResponse};
-use crate::replication::{ReplicationTimeouts, Step};
 use crate::shard::context::ShardContext;
 use crate::shard::link::LeaderLink;
 use crate::shard::message::{DiskRequest, Request};

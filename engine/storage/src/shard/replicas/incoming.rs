@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 
+use engine_replication::replication::message::Message;
 use engine_runtime::io::{Class, Instant, Stream, YieldBudget};
 use engine_runtime::limits::MAX_REPLICATION_MEMORY_WAIT;
 use engine_runtime::link::connection::{MAX_FRAME_BYTES, ShardPeer, ShutdownOnDrop};
@@ -20,7 +21,6 @@ use super::link_table::LinkTable;
 use super::liveness::Liveness;
 use super::receive_window::ReceiveWindow;
 use super::rpc::{Frame, RpcResponse, wrong_direction};
-use crate::replication::message::Message;
 use crate::shard::context::ShardContext;
 use crate::shard::link::{LeaderLink, incarnation_of};
 use crate::shard::upcalls::{RequestRouter, Upcall};

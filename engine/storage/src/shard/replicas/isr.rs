@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use engine_metadata::metadata::partitions::IsrChange;
+use engine_replication::replication::ReplicationTimeouts;
 use engine_runtime::io::YieldBudget;
 use engine_runtime::io::local::Notify;
 use engine_runtime::stats::health::NEGLIGIBLE_DELAY;
@@ -14,7 +15,6 @@ use super::config::{ReplicationConfig, TICK};
 use super::dependencies::Dependencies;
 use super::local::LocalReplicas;
 use crate::log::PartitionId;
-use crate::replication::ReplicationTimeouts;
 use crate::shard::context::ShardContext;
 use crate::shard::coordinator::Coordinators;
 use crate::shard::replica_state::lease::LeaseState;

@@ -12,6 +12,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_replication::replication::message::{Append, AppendResponse, Message};
+use engine_replication::replication::{Backlog, BrokerIncarnation};
 use engine_runtime::io::{BYTES_PER_COST, YieldBudget};
 use engine_runtime::stats::DiskWork;
 use futures_lite::future::{or, zip};
@@ -29,8 +31,6 @@ use crate::log::maintenance::retention;
 use crate::log::partition::gaps;
 use crate::log::partition::reader::{ReadBounds, ReadOutcome, WaitPolicy};
 use crate::log::recovery::append_times::TimeSpan;
-use crate::replication::message::{Append, AppendResponse, Message};
-use crate::replication::{Backlog, BrokerIncarnation};
 use crate::shard::context::ShardContext;
 use crate::shard::fetch::Fetcher;
 use crate::shard::link::{Link, PartitionQueue};

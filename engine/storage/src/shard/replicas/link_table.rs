@@ -8,11 +8,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine_metadata::metadata::MetadataImage;
+use engine_replication::replication::BrokerIncarnation;
+use engine_replication::replication::message::AppendResponse;
 
 use super::dialer::Dialer;
 use crate::log::PartitionId;
-use crate::replication::BrokerIncarnation;
-use crate::replication::message::AppendResponse;
 use crate::shard::catch_up::CatchUps;
 use crate::shard::link::{LeaderLink, Link, Target};
 

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::session_timing::SessionTiming;
+use engine_replication::replication::BrokerIncarnation;
 use engine_runtime::io::{Instant, YieldBudget};
 use wire::protocol::Uuid;
 
 use super::dependencies::Dependencies;
 use super::link_table::LinkTable;
-use crate::replication::BrokerIncarnation;
 use crate::shard::context::{ShardContext, logs};
 use crate::shard::replica_state::lease::LeaseState;
 

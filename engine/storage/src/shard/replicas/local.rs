@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_replication::replication::LogView;
 use engine_runtime::io::local::Notify;
 use wire::protocol::ErrorCode;
 
@@ -14,7 +15,6 @@ use super::config::{ReplicationConfig, TICK};
 use super::dependencies::Dependencies;
 use super::link_table::LinkTable;
 use crate::log::PartitionId;
-use crate::replication::LogView;
 use crate::shard::context::ShardContext;
 use crate::shard::coordinator::Coordinators;
 use crate::shard::partition::Partition;

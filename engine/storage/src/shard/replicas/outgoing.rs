@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use engine_metadata::metadata::partitions::PartitionState;
 use engine_metadata::metadata::{MetadataImage, features};
+use engine_replication::replication::BrokerIncarnation;
+use engine_replication::replication::message::Message;
 use engine_runtime::io::{Class, Stream, YieldBudget, local};
 use engine_runtime::link::connection::{self, Channel, MAX_FRAME_BYTES, Preamble, RECONNECT_DELAY, Route};
 use engine_runtime::link::frame::Sender;
@@ -23,8 +25,6 @@ use super::link_table::LinkTable;
 use super::liveness::Liveness;
 use super::rpc::{Frame, RpcRequest, RpcResponse, wrong_direction};
 use crate::log::PartitionId;
-use crate::replication::BrokerIncarnation;
-use crate::replication::message::Message;
 use crate::shard::context::ShardContext;
 use crate::shard::link::{Link, Target, incarnation_of};
 use crate::shard::message::{Reply, Request};

@@ -5,6 +5,7 @@ use std::rc::Rc;
 
 use engine_metadata::metadata::partitions::UNSAFE_RECOVERY_EPOCH_BUMP;
 use engine_metadata::metadata::{MetadataDelta, MetadataImage};
+use engine_replication::replication::{Metadata, Replica};
 use engine_runtime::io::{Class, YieldBudget};
 use engine_runtime::link::frame::Sender;
 
@@ -16,7 +17,6 @@ use super::outgoing::LinkConnector;
 use super::throttles::ThrottledReplicas;
 use crate::log::partition::remote::RemoteConflict;
 use crate::log::{CompactionBounds, Log, PartitionId};
-use crate::replication::{Metadata, Replica};
 use crate::shard::apply_queue::ApplyQueue;
 use crate::shard::context::ShardContext;
 use crate::shard::coordinator::Coordinators;

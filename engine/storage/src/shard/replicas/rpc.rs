@@ -14,11 +14,11 @@ use engine_coordinator::coordinator::transaction::state::Partitions;
 use engine_coordinator::coordinator::transaction::{TransactionReply, TransactionRequest};
 use engine_coordinator::coordinator::{self, Producer};
 use engine_metadata::metadata::MetadataImage;
+use engine_replication::replication::message::Message;
 use engine_runtime::link::field::{fields, variants};
 use wire::protocol::ErrorCode;
 
 use crate::log::PartitionId;
-use crate::replication::message::Message;
 use crate::shard::message::{
     LagOrigin, ListOffset, ListedOffset, LogStateRequest, MarkerPart, MirrorProgress, PartitionLag, ReclaimPart,
     RepairRange, Reply, Request, SharePartitionIds,

@@ -1,8 +1,8 @@
 //! The changes that compaction makes to a log's in-memory state. `maintenance::cleaner` writes the files.
 
 use super::Log;
-use crate::log::recovery::compaction_bounds::Bounds;
 use crate::log::segment::Segment;
+use engine_replication::offsets::compaction_bounds::Bounds;
 
 /// Compaction K9: ends the transactions whose commit markers another replica removed before this one got them. The
 /// producer's next transaction would otherwise continue such a transaction. The producer state must cover the

@@ -2,6 +2,7 @@
 
 use std::io;
 
+use engine_replication::offsets::leader_epochs::LeaderEpochs;
 use wire::record::batch::batches;
 
 use super::Log;
@@ -10,7 +11,6 @@ use crate::log::journal::commit_group::EntryKind;
 use crate::log::partition::tail::Tail;
 use crate::log::producers::changes::ProducerChanges;
 use crate::log::recovery::append_times::AppendTimes;
-use crate::log::recovery::leader_epochs::LeaderEpochs;
 use crate::log::segment::chunk::Chunk;
 use crate::log::segment::{Segment, SegmentName};
 

@@ -1,7 +1,7 @@
 use wire::protocol::Uuid;
 
 use super::*;
-use crate::log::LeaderEpochs;
+use crate::offsets::LeaderEpochs;
 
 const FOLLOWER: BrokerIncarnation = BrokerIncarnation { broker: 2, incarnation: Uuid::ZERO };
 

@@ -11,6 +11,7 @@ pub struct LeaderEpochs(Vec<(i32, i64)>);
 
 impl LeaderEpochs {
     /// Records that `epoch` starts at `start_offset`. Ignored unless `epoch` is newer than the latest epoch.
+    #[inline]
     pub fn assign(&mut self, epoch: i32, start_offset: i64) {
         if self.latest().is_some_and(|latest| latest >= epoch) {
             return;
@@ -23,12 +24,13 @@ impl LeaderEpochs {
     }
 
     /// Returns the latest leader epoch, or `None` if the cache is empty.
-    pub(crate) fn latest(&self) -> Option<i32> {
+    #[inline]
+    pub fn latest(&self) -> Option<i32> {
         self.0.last().map(|(epoch, _)| *epoch)
     }
 
     /// Returns the leader epoch in which `offset` was written, or `None` if it precedes all known epochs.
-    pub(crate) fn epoch_of(&self, offset: i64) -> Option<i32> {
+    pub fn epoch_of(&self, offset: i64) -> Option<i32> {
         self.0.iter().rev().find(|(_, start)| *start <= offset).map(|(epoch, _)| *epoch)
     }
 
@@ -36,7 +38,7 @@ impl LeaderEpochs {
     ///
     /// Returns (-1, -1) if `epoch` is negative or above the latest, or if the cache is empty. An epoch below all known
     /// epochs ends where the first one starts.
-    pub(crate) fn end_of(&self, epoch: i32, log_end_offset: i64) -> (i32, i64) {
+    pub fn end_of(&self, epoch: i32, log_end_offset: i64) -> (i32, i64) {
         match self.latest() {
             None => (-1, -1),
             Some(latest) if epoch > latest || epoch < 0 => (-1, -1),
@@ -56,7 +58,7 @@ impl LeaderEpochs {
     /// Compares the leader epochs of two replicas, and returns the offset up to which their logs are identical; 0 if
     /// they share no epoch. `end` and `other_end` are their log end offsets. Comparing epochs is enough because each
     /// epoch has a single leader.
-    pub(crate) fn common_end(&self, end: i64, other: &LeaderEpochs, other_end: i64) -> i64 {
+    pub fn common_end(&self, end: i64, other: &LeaderEpochs, other_end: i64) -> i64 {
         let in_both = |&(epoch, start): &(i32, i64)| {
             let (found, other_epoch_end) = other.end_of(epoch, other_end);
             let common_end = self.end_of(epoch, end).1.min(other_epoch_end);
@@ -67,18 +69,18 @@ impl LeaderEpochs {
     }
 
     /// Returns the `(epoch, start offset)` pairs, oldest first.
-    pub(crate) fn starts(&self) -> &[(i32, i64)] {
+    pub fn starts(&self) -> &[(i32, i64)] {
         &self.0
     }
 
     /// Builds the cache from `(epoch, start offset)` pairs. Returns `None` unless both increase strictly.
-    pub(crate) fn from_starts(starts: Vec<(i32, i64)>) -> Option<LeaderEpochs> {
+    pub fn from_starts(starts: Vec<(i32, i64)>) -> Option<LeaderEpochs> {
         starts.is_sorted_by(|one, next| one.0 < next.0 && one.1 < next.1).then_some(LeaderEpochs(starts))
     }
 
     /// Applies a new log start offset: drops the epochs that end at or before `offset`, and moves the start of the
     /// epoch that contains it up to `offset`.
-    pub(in crate::log) fn truncate_from_start(&mut self, offset: i64) {
+    pub fn truncate_from_start(&mut self, offset: i64) {
         let before = self.0.partition_point(|(_, start)| *start <= offset);
         self.0.drain(..before.saturating_sub(1));
         if let Some(first) = self.0.first_mut().filter(|first| first.1 < offset) {
@@ -91,7 +93,8 @@ impl LeaderEpochs {
         LeaderEpochs(self.0.iter().copied().filter(|(_, start)| *start < offset).collect())
     }
 
-    pub(in crate::log) fn encode(&self, out: &mut Vec<u8>) {
+    /// Appends the encoding that checkpoints use.
+    pub fn encode(&self, out: &mut Vec<u8>) {
         out.put_u32_le(self.0.len() as u32);
         for (epoch, start) in &self.0 {
             out.put_i32_le(*epoch);
@@ -99,7 +102,8 @@ impl LeaderEpochs {
         }
     }
 
-    pub(in crate::log) fn decode(bytes: &mut &[u8]) -> Option<LeaderEpochs> {
+    /// Decodes a value from the start of `bytes`, and advances past it. Returns `None` if it is malformed.
+    pub fn decode(bytes: &mut &[u8]) -> Option<LeaderEpochs> {
         let count = bytes.try_get_u32_le().ok()? as usize;
         let entry = |bytes: &mut &[u8]| Some((bytes.try_get_i32_le().ok()?, bytes.try_get_i64_le().ok()?));
         if bytes.len() < count * 12 {

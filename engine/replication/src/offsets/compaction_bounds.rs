@@ -27,17 +27,19 @@ impl Bounds {
     ///
     /// Compaction skips batches that are too large to decompress. More memory may be available after a restart, so the
     /// first dirty offset moves back to retry such a batch.
-    pub(in crate::log) fn after_restart(self) -> Bounds {
+    pub fn after_restart(self) -> Bounds {
         Bounds { clean: self.clean.min(self.settled), ..self }
     }
 
-    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+    /// Appends the encoding that checkpoints use.
+    pub fn encode(&self, out: &mut Vec<u8>) {
         [self.holes, self.settled, self.tombstones_removed, self.decided, self.clean]
             .into_iter()
             .for_each(|bound| out.put_i64_le(bound));
     }
 
-    pub(super) fn decode(bytes: &mut &[u8]) -> Option<Bounds> {
+    /// Decodes a value from the start of `bytes`, and advances past it. Returns `None` if it is malformed.
+    pub fn decode(bytes: &mut &[u8]) -> Option<Bounds> {
         let mut next = || bytes.try_get_i64_le().ok();
         Some(Bounds { holes: next()?, settled: next()?, tombstones_removed: next()?, decided: next()?, clean: next()? })
     }

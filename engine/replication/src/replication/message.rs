@@ -2,10 +2,11 @@
 //! identifies the sender.
 
 use bytes::Bytes;
+use engine_runtime::ids::PartitionId;
 use engine_runtime::link::field::{Decoder, Encoder, Field, fields, sent_as, variants};
 
 use super::LogView;
-use crate::log::{CompactionBounds, LeaderEpochs, PartitionId};
+use crate::offsets::{CompactionBounds, LeaderEpochs};
 
 /// A replication message between the shards of two brokers.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -22,7 +22,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The pieces that a broker has not acknowledged. The caller numbers them in ascending order.
 #[derive(Debug)]
-pub(crate) struct CatchUpWindow {
+pub struct CatchUpWindow {
     max_bytes: usize,
     used_bytes: usize,
     /// The size and the start of each piece.
@@ -45,17 +45,17 @@ impl Default for CatchUpWindow {
 
 impl CatchUpWindow {
     /// Returns the size that a piece should have.
-    pub(crate) fn piece_bytes(&self) -> usize {
+    pub fn piece_bytes(&self) -> usize {
         (self.max_bytes / 4).clamp(MIN_PIECE_BYTES, MAX_PIECE_BYTES)
     }
 
     /// Returns true if the window is so small that its own bytes are unlikely to be the cause of a delay.
-    pub(crate) fn is_narrow(&self) -> bool {
+    pub fn is_narrow(&self) -> bool {
         self.piece_bytes() == MIN_PIECE_BYTES
     }
 
     /// Adds a piece of [`CatchUpWindow::piece_bytes`] if there is space, and returns whether there was.
-    pub(crate) fn try_add(&mut self, now: Instant, number: u64) -> bool {
+    pub fn try_add(&mut self, now: Instant, number: u64) -> bool {
         while let Some((&oldest, (_, since))) = self.pieces.first_key_value()
             && now.since(*since) >= PIECE_TIMEOUT
         {
@@ -73,19 +73,20 @@ impl CatchUpWindow {
     }
 
     /// Sets the size of a piece, and restarts its timeout.
-    pub(crate) fn resize(&mut self, now: Instant, number: u64, bytes: usize) {
+    pub fn resize(&mut self, now: Instant, number: u64, bytes: usize) {
         self.remove(number);
         self.used_bytes += bytes;
         self.pieces.insert(number, (bytes, now));
     }
 
-    pub(crate) fn remove(&mut self, number: u64) {
+    /// Frees the space of a piece, unless it has timed out.
+    pub fn remove(&mut self, number: u64) {
         self.used_bytes -= self.pieces.remove(&number).map_or(0, |(bytes, _)| bytes);
     }
 
     /// Adapts the window to a piece of `bytes` that took `latency`, of which `max_delay` may be spent in queues. In one
     /// round trip, the window at most doubles or halves.
-    pub(crate) fn on_acknowledged(&mut self, now: Instant, bytes: usize, latency: Duration, max_delay: Duration) {
+    pub fn on_acknowledged(&mut self, now: Instant, bytes: usize, latency: Duration, max_delay: Duration) {
         self.acknowledged_at = now;
         self.min_latency = self.min_latency.min(latency);
         let max_gain = if 2 * self.used_bytes >= self.max_bytes { 1.0 } else { 0.0 };

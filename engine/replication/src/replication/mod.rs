@@ -17,7 +17,7 @@ mod lag;
 mod leader;
 pub mod lease;
 pub mod message;
-pub(crate) mod window;
+pub mod window;
 
 use std::ops::Range;
 use std::time::Duration;
@@ -32,8 +32,8 @@ use lease::LeaderLease;
 use message::{Append, AppendResponse};
 use wire::protocol::Uuid;
 
-pub use crate::log::StoredWatermark;
-use crate::log::{CompactionBounds, LeaderEpochs};
+pub use crate::offsets::StoredWatermark;
+use crate::offsets::{CompactionBounds, LeaderEpochs};
 
 /// Caps the exponential backoff between a leader's attempts to resign leadership because of a slow or full disk: the
 /// delay doubles at most this many times.

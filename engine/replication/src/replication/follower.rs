@@ -3,7 +3,7 @@
 
 use super::LogView;
 use super::message::{Append, AppendResponse};
-use crate::log::CompactionBounds;
+use crate::offsets::CompactionBounds;
 
 /// The next action that a follower must take to process batches pushed by its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -263,7 +263,7 @@ fn inherited_bounds(append: &Append, log: LogView<'_>) -> Option<CompactionBound
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::log::LeaderEpochs;
+    use crate::offsets::LeaderEpochs;
 
     /// Returns the compaction offsets of a log spanning `0..end` after an append from a leader with the given offsets
     /// (H, Q and D in the compaction model).

@@ -20,6 +20,7 @@ pub(super) mod op;
 mod ring;
 mod slots;
 mod wake;
+mod write_ages;
 
 use std::cell::RefCell;
 use std::future::Future;

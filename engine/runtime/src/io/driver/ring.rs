@@ -17,6 +17,7 @@ use io_uring::{EnterFlags, IoUring, Probe, cqueue, opcode, squeue};
 use super::op::{Kind, Op};
 use super::slots::Slots;
 use super::wake::WakeTarget;
+use super::write_ages::{WriteAges, tick_time};
 use crate::io::system;
 
 /// `IORING_NOTIF_USAGE_ZC_COPIED`: set in the result of a notification if the kernel copied the data.
@@ -54,6 +55,7 @@ pub(super) struct Ring {
     unsubmitted_receives: usize,
     /// The number of rounds since the core last waited in the kernel.
     rounds_awake: u32,
+    writes: WriteAges,
     /// For each [`Kind`] of operation, how many are in flight and which are still waiting to be submitted.
     kinds: [KindQueue; 3],
     control: VecDeque<squeue::Entry>,
@@ -121,6 +123,7 @@ impl Ring {
             unsubmitted_wake_ups: Vec::new(),
             unsubmitted_receives: 0,
             rounds_awake: 0,
+            writes: WriteAges::default(),
             kinds,
             control: VecDeque::new(),
             in_flight: 0,
@@ -177,7 +180,10 @@ impl Ring {
     /// Queues `op`, which is in the slot `index`.
     pub(super) fn start(&mut self, index: usize, op: &mut Op) {
         let kind = op.kind() as usize;
-        let entry = op.entry().user_data(index as u64);
+        let mut entry = op.entry().user_data(index as u64);
+        if matches!(op, Op::Write { .. }) && self.writes.start(index, tick_time()) {
+            entry = entry.flags(squeue::Flags::ASYNC);
+        }
         // Do not overtake a queued cancellation: it may target the previous operation in this slot.
         let overtakes = !self.control.is_empty() || !self.kinds[kind].backlog.is_empty();
         if overtakes || !self.push_limited(kind, &entry) {
@@ -351,6 +357,9 @@ impl Ring {
                 TIMER => self.armed = None,
                 _ => {
                     self.kinds[slots.unfinished(index).kind() as usize].in_flight -= 1;
+                    if matches!(slots.unfinished(index), Op::Write { .. }) {
+                        self.writes.finish(index);
+                    }
                     slots.complete(index, entry.result());
                 }
             }
@@ -363,6 +372,7 @@ impl Ring {
         let backlog = &mut self.kinds[op.kind() as usize].backlog;
         if let Some(queued) = backlog.iter().position(|entry| entry.get_user_data() == index as u64) {
             backlog.remove(queued);
+            self.writes.finish(index);
             return true;
         }
         if op.waits_for_peer() {

@@ -15,6 +15,8 @@ const SLOW_DISK_FACTOR: f64 = 8.0;
 const SIMILAR_LOAD_FACTOR: f64 = 1.3;
 /// Below this many bytes per second, a disk is rarely busy, and a comparable load counts as similar.
 const MIN_BUSY_DISK_RATE: f64 = 4e6;
+/// The fewest bytes per second that are taken for the copy of a backlog.
+const MIN_COPY_RATE: f64 = 250e3;
 /// No healthy network is busy with fewer bytes per second.
 const MIN_BUSY_NETWORK_RATE: f64 = 1e6;
 /// A broker is slow only if commits have waited for it for this long in the window.
@@ -148,7 +150,10 @@ fn unless_paused(delay: Delay, reports: &Reports) -> Delay {
 
 /// Returns true if the disk of `other` shows that the load of `suspect` can be written much faster.
 fn is_faster_disk(other: &Reports, suspect: &Reports) -> bool {
-    let is_light = suspect.rate(|it| it.written_bytes) < MIN_BUSY_DISK_RATE;
+    // The target of a move receives as much as its disk can take, however little that is.
+    let usual_rate = f64::from(COMPARABLE_FACTOR) * other.rate(|it| it.received_bytes);
+    let may_be_copying = suspect.rate(|it| it.received_bytes) > usual_rate.max(MIN_COPY_RATE);
+    let is_light = suspect.rate(|it| it.written_bytes) < MIN_BUSY_DISK_RATE && !may_be_copying;
     let factor = if is_light { COMPARABLE_FACTOR.into() } else { SIMILAR_LOAD_FACTOR };
     let is_within = |count: fn(&HealthReport) -> u64| suspect.rate(count) <= factor * other.rate(count);
     let has_similar_load = is_within(|it| it.writes) && is_within(|it| it.written_bytes);

@@ -712,15 +712,15 @@ impl<'c> Survey<'c> {
     }
 }
 
-/// Reads which nodes are slow. If there are any, a healthy broker serves the further requests, because a slow one can
-/// have stale metadata. The HTTP API keeps using its own node.
+/// Reads which nodes are slow. The healthy broker with the newest metadata serves the further requests, because another
+/// may be cut off from the controller. The HTTP API keeps using its own node.
 fn read_conditions(admin: &AdminClient, facts: &mut Facts) {
     if facts.nodes.len() < 2 {
         return;
     }
     let Some((sender, conditions)) = admin.conditions(facts.live_brokers()) else { return };
     facts.conditions = conditions;
-    if !facts.conditions.slow.is_empty() && !admin.is_for_http() {
+    if !admin.is_for_http() {
         admin.prefer(sender);
         for broker in admin.cluster().into_iter().flat_map(|cluster| cluster.brokers) {
             facts.nodes.entry(broker.id).and_modify(|node| node.is_fenced = broker.is_fenced);

@@ -283,7 +283,7 @@ impl Broker {
         if net.now >= self.faults.stalled_disk && net.rng.below(2) == 0 {
             self.flush(net, checker);
         }
-        self.replicate(net);
+        self.replicate(net, checker);
         self.send_heartbeat(net);
     }
 
@@ -300,7 +300,7 @@ impl Broker {
     }
 
     /// Sends the replicas' pending responses, ISR changes and appends.
-    fn replicate(&mut self, net: &mut Net) {
+    fn replicate(&mut self, net: &mut Net, checker: &mut Checker) {
         let (running, now) = (self.running.as_mut().expect("the broker is running"), net.now);
         let (mut appends, mut responses) = (BTreeMap::<i32, Vec<_>>::new(), BTreeMap::<i32, Vec<_>>::new());
         for (partition, (id, replica)) in &mut running.replicas {
@@ -309,8 +309,13 @@ impl Broker {
             for (to, response) in fences.into_iter().chain(replica.acknowledge(log.view())) {
                 responses.entry(to).or_default().push((*id, response));
             }
+            let committed = replica.committed();
             if let Some(change) = replica.isr_change(now, log.view(), TIMEOUTS) {
                 net.send(self.id, CONTROLLER, Content::Alter(*id, change));
+            }
+            // The end of a failed trial commits the records that waited for the joining follower (R28).
+            if replica.committed() != committed {
+                checker.on_event(*partition, self.id, replica, log);
             }
             for to in running.image.brokers.keys().filter(|to| running.reconnects.get(to).is_none_or(|at| now >= *at)) {
                 let Some(offsets) = replica.to_send(now, *to, log.view()) else { continue };

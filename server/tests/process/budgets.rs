@@ -106,7 +106,7 @@ fn small_requests_stay_within_their_budgets() {
 #[test]
 #[ignore = "long"]
 fn delivered_batch_stays_within_its_budgets() {
-    check_delivery(32, "2GiB", &[("Allocations", [20.0, 50.0]), ("Messages", [4.0, 4.0])]);
+    check_delivery(32, "2GiB", &[("Allocations", [21.0, 46.0]), ("Messages", [4.0, 4.0])]);
 }
 
 /// Idle shards read the clock for their timers, so this count needs a broker with few shards.

@@ -923,6 +923,7 @@ mod tests {
         records.extend((0..10).map(partition));
         let mut samples = MetadataRecord::samples(0, Version::LATEST);
         samples.retain(|it| !matches!(it, MetadataRecord::Topic { .. } | MetadataRecord::RemoveTopic { .. }));
+        samples.sort_by_key(|it| matches!(it, MetadataRecord::UnregisterBroker { .. }));
         for sample in &mut samples {
             if let MetadataRecord::MirrorPosition { id: at, .. } | MetadataRecord::MirrorSeal { id: at, .. } = sample {
                 *at = PartitionId { topic_id: id, partition: 3 };

@@ -19,6 +19,7 @@ use wire::protocol::decoder::MAX_STRING_BYTES;
 /// may connect or act, holds a secret, or names a file or a class.
 const PORTABLE_CONFIGS: &[&str] = &[
     "auto.balancer.",
+    "auto.broker.degrade.",
     "background.threads",
     "balancer.",
     "compression.",

@@ -56,7 +56,7 @@ struct Slowness {
     healthy_since: Instant,
 }
 
-/// What is known about one process of a broker.
+/// The reports, fencings and verdicts of one process of a broker.
 #[derive(Debug, Default)]
 struct History {
     incarnation: Uuid,

@@ -106,7 +106,7 @@ pub mod bug {
         60 NEEDED_BEHIND "needed-rejoins-behind" "a degraded broker that the ISR needs is proposed without R10";
         61 JOINING_BEHIND "joining-proposed-behind" "a joining follower is proposed without R10";
         62 JOINING_COUNTS "joining-counts-for-min" "a joining follower counts towards the min";
-        63 TRIAL_CLEARS_PROPOSED "trial-clears-proposed" "a leader that gives up a trial also clears `proposed`";
+        63 TRIAL_CLEARS_PROPOSED "trial-clears-proposed" "a leader that ends a trial also clears `proposed`";
         41 ACK_PAST_HOLE "ack-past-hole" "a follower acknowledges its durable end past a hole";
         26 Q_NOPROMISE "q-no-promise" "option Q only: members report their log end without promising the new epoch first";
     }

@@ -105,7 +105,7 @@ fn manual_an_intermittent_fault_causes_at_most_seven_returns_in_an_hour() {
     check_cases("hour", [(STALLS, Schedule::WhileInSync), (PAUSES, Schedule::Periodic)], check_relapses);
 }
 
-/// A healthy node with `role` loses its power for good. The fault of the degraded node goes on.
+/// A healthy node with `role` loses power permanently. The fault of the degraded node continues.
 fn check_second_failure((fault, role): (GrayFault, Role), notes: &mut Vec<String>) {
     let mut rig = start_degraded(fault);
     rig.run_for(seconds(3));

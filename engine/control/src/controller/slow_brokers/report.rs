@@ -17,7 +17,7 @@ const INCIDENT: Duration = Duration::from_secs(6);
 /// Bounds the reports that arrive at once, after a connection was stuck.
 const MAX_REPORTS: usize = 64;
 
-/// What a broker has measured since its previous report.
+/// A broker's measurements since its previous report.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HealthReport {
     /// The time that the report covers.

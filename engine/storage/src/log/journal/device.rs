@@ -4,13 +4,14 @@
 //! Two state machines without I/O use them: `bypass` decides whether batches may bypass the journal, and `window` how
 //! much background work the device can take. `scheduler` divides that window, and `background` performs the operations.
 //!
-//! The *unloaded time* of a durable write is estimated from the fastest writes of its kind so far. A write's *slowdown*
-//! is its duration divided by that time. A device with spare capacity has a slowdown near 1, however slow it is and
-//! however many writes it serves in parallel.
+//! The *unloaded time* of a durable write is estimated by `unloaded` from the fastest writes of its kind. A write's
+//! *slowdown* is its duration divided by that time. A device with spare capacity has a slowdown near 1, however slow it
+//! is and however many writes it serves in parallel.
 
 mod background;
 mod bypass;
 mod scheduler;
+mod unloaded;
 mod window;
 
 use std::cell::{Cell, RefCell};
@@ -28,6 +29,7 @@ use engine_runtime::io::local::{Sender, oneshot};
 use engine_runtime::stats::DiskStats;
 use engine_runtime::stats::health::NEGLIGIBLE_DELAY;
 use scheduler::Scheduler;
+use unloaded::{Estimator, Observations, Unloaded};
 use window::Samples;
 
 /// The usual interval at which a shard publishes its writes, which takes a lock.
@@ -50,28 +52,9 @@ pub(crate) enum DurableWrite {
     Segment,
 }
 
-/// The lowest time of any write of one kind, and the lowest time per byte, in seconds.
-#[derive(Debug, Clone, Copy)]
-struct Unloaded {
-    per_write: f64,
-    per_byte: f64,
-}
-
-impl Default for Unloaded {
-    fn default() -> Unloaded {
-        Unloaded { per_write: f64::INFINITY, per_byte: f64::INFINITY }
-    }
-}
-
-impl Unloaded {
-    fn min(self, other: Unloaded) -> Unloaded {
-        Unloaded { per_write: self.per_write.min(other.per_write), per_byte: self.per_byte.min(other.per_byte) }
-    }
-}
-
 #[derive(Default)]
 struct SharedState {
-    unloaded: [Unloaded; 2],
+    unloaded: Estimator,
     bypass: BypassControl,
     scheduler: Scheduler,
 }
@@ -130,7 +113,7 @@ struct LocalState {
     /// The periods in which a durable write was in flight.
     busy_periods: RefCell<BusyPeriods>,
     unloaded: Cell<[Unloaded; 2]>,
-    unpublished: RefCell<(Totals, Samples)>,
+    unpublished: RefCell<(Totals, Samples, Observations)>,
     published_at: Cell<Instant>,
     /// True if no background work has overlapped the last durable write.
     was_undisturbed: Cell<bool>,
@@ -226,7 +209,8 @@ impl Device {
         let seconds = duration.as_secs_f64();
         let mut unloaded = self.0.unloaded.get();
         let own = &mut unloaded[kind as usize];
-        *own = own.min(Unloaded { per_write: seconds, per_byte: seconds / bytes as f64 });
+        let measured = Unloaded { per_write: seconds, per_byte: seconds / bytes as f64 };
+        *own = own.min(measured);
         let transfer_seconds = own.per_byte * bytes as f64;
         // The two estimates overlap. Their sum is an upper limit for the unloaded time, and the larger a lower limit.
         let unloaded_seconds = own.per_write + transfer_seconds;
@@ -249,22 +233,23 @@ impl Device {
         stats.busy_ns.add(self.0.busy_periods.borrow_mut().add(began, ended).as_nanos() as u64);
 
         let is_undisturbed = self.0.shared.idle_since.load(Ordering::Relaxed) <= began.0;
-        let (totals, samples) = &mut *self.0.unpublished.borrow_mut();
+        let (totals, samples, observations) = &mut *self.0.unpublished.borrow_mut();
         totals.add_durable_write(bytes, seconds, unloaded_seconds);
         samples.add(duration, slowdown, is_undisturbed, self.0.max_slowdown.get());
+        observations.add(kind, measured, slowdown, is_undisturbed);
         // A probe of the window waits for the first undisturbed write.
         let ends_probe = !self.0.was_undisturbed.replace(is_undisturbed) && is_undisturbed;
         if ends_probe || ended.since(self.0.published_at.get()) >= PUBLISH_INTERVAL {
-            self.publish(ended, std::mem::take(totals), std::mem::take(samples));
+            self.publish(ended, std::mem::take(totals), std::mem::take(samples), std::mem::take(observations));
         }
     }
 
-    fn publish(&self, now: Instant, totals: Totals, samples: Samples) {
+    fn publish(&self, now: Instant, totals: Totals, samples: Samples, observations: Observations) {
         self.0.published_at.set(now);
         self.update(now, |shared| {
-            shared.unloaded = [0, 1].map(|kind| self.0.unloaded.get()[kind].min(shared.unloaded[kind]));
-            self.0.unloaded.set(shared.unloaded);
-            if let Ok(trip) = Duration::try_from_secs_f64(shared.unloaded[DurableWrite::Journal as usize].per_write) {
+            let unloaded = shared.unloaded.update(now, observations);
+            self.0.unloaded.set(unloaded);
+            if let Ok(trip) = Duration::try_from_secs_f64(unloaded[DurableWrite::Journal as usize].per_write) {
                 shared.scheduler.window.trip = trip;
             }
             shared.scheduler.window.on_durable_writes(now, samples);
@@ -308,6 +293,39 @@ mod tests {
         device.on_durable_write(DurableWrite::Journal, Instant(0), Instant(SECOND), 4_096);
         device.on_durable_write(DurableWrite::Journal, Instant(SECOND), Instant(4 * SECOND), 4_096);
         assert_eq!(device.0.stats.unloaded_ns.get(), 2 * SECOND);
+    }
+
+    /// Records a write that takes `millis` every `interval_millis`, during `seconds`.
+    fn write_steadily(device: &Device, seconds: std::ops::Range<u64>, millis: u64, interval_millis: usize) {
+        for began in (1_000 * seconds.start..1_000 * seconds.end).step_by(interval_millis) {
+            let began = Instant::default() + Duration::from_millis(began);
+            device.on_durable_write(DurableWrite::Journal, began, began + Duration::from_millis(millis), 4_096);
+        }
+    }
+
+    #[test]
+    fn every_shard_learns_that_a_disk_has_become_slower_and_that_it_has_recovered() {
+        let devices = NodeDevices::default();
+        let [first, second] = [0, 0].map(|filesystem| devices.open(filesystem, 100, Arc::default()));
+        let is_congested = || [&first, &second].map(|device| device.is_congested(Duration::from_millis(5)));
+        write_steadily(&first, 0..1, 1, 50);
+        write_steadily(&second, 1..2, 1, 50);
+        write_steadily(&first, 2..9, 5, 50);
+        assert_eq!(is_congested(), [true, true], "a short slow phase changes nothing");
+        write_steadily(&first, 9..25, 5, 50);
+        write_steadily(&second, 25..26, 5, 50);
+        assert_eq!(is_congested(), [false, false]);
+        write_steadily(&first, 26..27, 1, 50);
+        write_steadily(&second, 27..28, 5, 50);
+        assert_eq!(is_congested(), [true, true]);
+    }
+
+    #[test]
+    fn a_lasting_queue_does_not_raise_the_unloaded_time() {
+        let device = Device::default();
+        write_steadily(&device, 0..1, 1, 50);
+        write_steadily(&device, 1..120, 5, 5);
+        assert!(device.is_congested(Duration::from_millis(5)));
     }
 
     #[test]

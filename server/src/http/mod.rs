@@ -12,6 +12,7 @@ mod assets;
 mod body;
 mod monitoring;
 mod origin;
+mod preflight;
 mod problem;
 mod registry;
 pub mod server;

@@ -1,4 +1,4 @@
-//! `/metrics` (Prometheus text format) and the `/ready` and `/live` probes.
+//! `/metrics` (Prometheus text format), `/preflight`, and the `/ready` and `/live` probes.
 //!
 //! Invariant: these pages read the cores' counters directly and never wait for a core, so a stalled core shows up in
 //! them. They share no limit with the admin API, except that on connections.
@@ -23,6 +23,7 @@ use tokio::sync::Mutex;
 
 use super::body::header_text;
 use super::origin::is_rebound_scrape;
+use super::preflight::Preflight;
 use crate::config::ConsoleConfig;
 use crate::gateway::login::HttpPeer;
 use crate::runtime;
@@ -57,6 +58,8 @@ pub(super) struct Monitoring {
     process: ProcFiles,
     /// The pages that may still be in use, oldest first. The lock is held while a page is rendered.
     pages: Mutex<Vec<Weak<MetricsPage>>>,
+    /// Held by the thread that answers `/preflight`, so that there is at most one.
+    preflight_turn: Arc<Mutex<()>>,
 }
 
 fn plain(status: StatusCode, text: impl Into<Body>) -> Response {
@@ -65,7 +68,13 @@ fn plain(status: StatusCode, text: impl Into<Body>) -> Response {
 
 impl Monitoring {
     pub(super) fn new(config: Arc<BrokerConfig>, console: ConsoleConfig) -> Monitoring {
-        Monitoring { config, console, process: ProcFiles::open(), pages: Mutex::default() }
+        Monitoring {
+            config,
+            console,
+            process: ProcFiles::open(),
+            pages: Mutex::default(),
+            preflight_turn: Arc::default(),
+        }
     }
 
     pub(super) async fn respond(self: Arc<Self>, request: Parts, peer: &HttpPeer) -> Response {
@@ -110,21 +119,49 @@ impl Monitoring {
             "/costs" if wire::costs::ARE_COUNTED => plain(StatusCode::OK, wire::costs::report()),
             "/ready" => match wants_in_sync(query) {
                 None => plain(StatusCode::BAD_REQUEST, "expected /ready or /ready?in-sync=1\n"),
-                Some(_) if !is_ready(shared) => probe(
-                    false,
-                    if self.config.node.shards > 0 { "not accepting produce requests" } else { "no quorum" },
-                ),
                 Some(wants_in_sync) => {
-                    let is_checked = wants_in_sync && self.config.node.cluster.is_some();
-                    let condition = || shared.image().conditions.get(&self.config.node.node_id).copied();
-                    let problem = is_checked.then(|| sync_problem(&shared.core_stats(), condition())).flatten();
+                    let problem = self.readiness_problem(wants_in_sync);
                     probe(problem.is_none(), &problem.unwrap_or_default())
                 }
             },
+            "/preflight" => self.preflight(query).await,
             "/live" => {
                 probe(is_live(shared, self.config.node.cores(), linux::now()), "a core is stalled or has not started")
             }
             _ => plain(StatusCode::NOT_FOUND, "not found; the paths for monitoring are /metrics, /ready and /live\n"),
+        }
+    }
+
+    fn readiness_problem(&self, wants_in_sync: bool) -> Option<String> {
+        let shared = &self.config.shared;
+        let node = &self.config.node;
+        if !is_ready(shared) {
+            return Some(if node.shards > 0 { "not accepting produce requests" } else { "no quorum" }.to_owned());
+        }
+        if !wants_in_sync || node.cluster.is_none() {
+            return None;
+        }
+        sync_problem(&shared.core_stats(), shared.image().conditions.get(&node.node_id).copied())
+    }
+
+    /// Only a node that is in sync answers, because the metadata of another node can be outdated.
+    async fn preflight(&self, query: &str) -> Response {
+        let Some(preflight) = Preflight::parse(query) else {
+            return plain(StatusCode::BAD_REQUEST, "expected /preflight?restart or /preflight?remove=NODE_ID\n");
+        };
+        let turn = self.preflight_turn.clone().lock_owned().await;
+        if let Some(problem) = self.readiness_problem(true) {
+            return plain(StatusCode::SERVICE_UNAVAILABLE, format!("{problem}\n"));
+        }
+        let config = self.config.clone();
+        let check = move || {
+            let _turn = turn;
+            preflight.objection(&config.shared.image())
+        };
+        match runtime::on_thread("preflight", check).await {
+            Ok(None) => plain(StatusCode::OK, "ok\n"),
+            Ok(Some(objection)) => plain(StatusCode::CONFLICT, format!("{objection}\n")),
+            Err(error) => plain(StatusCode::SERVICE_UNAVAILABLE, format!("cannot start a thread: {error}\n")),
         }
     }
 

@@ -96,6 +96,24 @@ fn surviving_nodes_log_a_failure_and_the_recovery() {
 }
 
 #[test]
+fn preflight_objects_while_the_cluster_cannot_spare_a_node() {
+    let cluster = Cluster::of_three(187, &[2]);
+    let expect = |query: &str, status: u16, words: &str| {
+        await_some(words, || {
+            let response = cluster.probe(0, &format!("/preflight?{query}"));
+            (response.0 == status && response.1.contains(words)).then_some(())
+        });
+    };
+    expect("restart", 409, &format!("1 topic would go offline or fall below min.insync.replicas ({TOPIC})"));
+    expect("remove=2", 409, "node 2 has 1 replica");
+    expect("remove=1", 409, "node 1 votes");
+    expect("remove=3", 200, "ok");
+    expect("remove=-1", 400, "expected");
+    cluster.reassign(&[2, 1]);
+    expect("restart", 200, "ok");
+}
+
+#[test]
 fn a_node_is_not_in_sync_until_it_is_back_in_its_isr() {
     let mut cluster = with_one_electable_replica(51);
     // Without its leader, node 1 cannot catch up.
@@ -103,6 +121,7 @@ fn a_node_is_not_in_sync_until_it_is_back_in_its_isr() {
     cluster.restart(1);
     await_some("readiness", || (cluster.probe(1, "/ready").0 == 200).then_some(()));
     cluster.await_not_in_sync(1, "have not joined their ISR yet: 1");
+    assert_eq!(cluster.probe(1, "/preflight?remove=7").0, 503);
     assert_eq!(cluster.probe(1, "/ready?insync=1").0, 400);
     cluster.restart(2);
     cluster.await_in_sync(1);

@@ -1,6 +1,7 @@
 //! `corelog cert`: creates a CA and issues node and client certificates.
 
 use std::io::Write;
+use std::net::IpAddr;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
@@ -21,6 +22,14 @@ const CA_VALIDITY_DAYS: u32 = 3650;
 const BACKDATED: Duration = Duration::from_secs(3600);
 /// The password of the files for browsers, which refuse a file without one. Only the mode of a file protects it.
 const BROWSER_PASSWORD: &str = "corelog";
+/// The limit of X.509 on a common name. Clients compare a host with the alternative names, which may be longer.
+const MAX_COMMON_NAME_BYTES: usize = 64;
+/// The limit of DNS on a name.
+const MAX_HOST_BYTES: usize = 253;
+/// The limit of DNS on the part of a name between two dots.
+const MAX_LABEL_BYTES: usize = 63;
+/// The longest part of a file name that comes from a host. File systems allow 255 bytes in all.
+const MAX_FILE_STEM_BYTES: usize = 240;
 
 /// Arguments of `corelog cert`.
 #[derive(Debug, Args)]
@@ -30,7 +39,7 @@ pub struct CertArgs {
     #[arg(value_name = "DIR")]
     dir: PathBuf,
     /// Issue a node certificate for the host names and IP addresses that clients use to reach the node, such as
-    /// a.example.org,10.0.0.1. May be repeated
+    /// a.example.org,10.0.0.1. A name may be a wildcard, such as *.example.org. May be repeated
     #[arg(long, value_name = "HOST,...")]
     node: Vec<String>,
     /// Issue a client certificate for the principal User:CN=NAME. May be repeated
@@ -47,27 +56,22 @@ pub struct CertArgs {
 /// # Errors
 /// If a name or the existing CA is invalid, or a file cannot be written.
 pub fn generate(args: &CertArgs) -> Result<(), String> {
-    let is_name = |name: &str| {
-        name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".:_-@".contains(&byte))
-            && (1..=64).contains(&name.len())
-    };
-    let mut names = args.node.iter().flat_map(|hosts| hosts.split(',')).chain(args.client.iter().map(String::as_str));
-    if let Some(name) = names.find(|name| !is_name(name)) {
-        return Err(format!("\"{name}\" is not a valid certificate name; use up to 64 letters, digits and . : _ - @"));
+    args.node.iter().flat_map(|hosts| hosts.split(',')).try_for_each(check_host)?;
+    if let Some(name) = args.client.iter().find(|name| !is_word(name, b".:_-@", MAX_COMMON_NAME_BYTES)) {
+        return Err(format!(
+            "\"{name}\" is not a valid client name; use up to {MAX_COMMON_NAME_BYTES} letters, digits and . : _ - @"
+        ));
     }
     let created = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&args.dir);
     created.map_err(|error| format!("Cannot create directory {}: {error}", args.dir.display()))?;
     let (ca, ca_pem) = load_or_create_ca(&args.dir)?;
     for hosts in &args.node {
         let hosts: Vec<&str> = hosts.split(',').collect();
-        let mut params = params(hosts[0], &[&hosts[..], &[NODE_NAME]].concat(), args.days)?;
+        let common_name = prefix(hosts[0], MAX_COMMON_NAME_BYTES);
+        let mut params = params(common_name, &[&hosts[..], &[NODE_NAME]].concat(), args.days)?;
         params.extended_key_usages = vec![ServerAuth, ClientAuth];
-        issue(
-            &args.dir.join(format!("node-{}.pem", hosts[0])),
-            &params,
-            &ca,
-            "node key and certificate for --tls-cert",
-        )?;
+        let file = format!("node-{}.pem", prefix(&hosts[0].replace('*', "_wildcard"), MAX_FILE_STEM_BYTES));
+        issue(&args.dir.join(file), &params, &ca, "node key and certificate for --tls-cert")?;
     }
     for name in &args.client {
         let mut params = params(name, &[], args.days)?;
@@ -91,6 +95,33 @@ pub fn generate(args: &CertArgs) -> Result<(), String> {
         );
     }
     Ok(())
+}
+
+fn is_word(text: &str, punctuation: &[u8], max_bytes: usize) -> bool {
+    (1..=max_bytes).contains(&text.len())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || punctuation.contains(&byte))
+}
+
+fn prefix(ascii: &str, max_bytes: usize) -> &str {
+    &ascii[..ascii.len().min(max_bytes)]
+}
+
+/// Checks that TLS clients can match `host`. Most of them ignore a wildcard that only one label follows.
+fn check_host(host: &str) -> Result<(), String> {
+    let domain = host.strip_prefix("*.").filter(|domain| domain.contains('.')).unwrap_or(host);
+    if domain.contains('*') {
+        return Err(format!(
+            "\"{host}\" is not a valid wildcard; begin it with *. and add at least two labels, as in *.example.org"
+        ));
+    }
+    let is_name = host.len() <= MAX_HOST_BYTES && domain.split('.').all(|it| is_word(it, b"_-", MAX_LABEL_BYTES));
+    if is_name || host.parse::<IpAddr>().is_ok() {
+        return Ok(());
+    }
+    Err(format!(
+        "\"{host}\" is not a host name or an IP address; give no port, and use up to {MAX_HOST_BYTES} letters, digits \
+         and . _ -, with 1 to {MAX_LABEL_BYTES} between dots"
+    ))
 }
 
 /// Loads the CA in `dir`, creating it if absent. Returns the issuer and its certificate as PEM.

@@ -9,6 +9,9 @@ use std::process::Command;
 use engine_runtime::link::connection::{Channel, Greeting, Preamble};
 use engine_runtime::link::frame::{HEADER_BYTES, Header, Sender};
 use engine_runtime::version::{Version, VersionOffer};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::ParsedCertificate;
 use wire::protocol::ErrorCode;
 use wire::protocol::messages::corelog_remote_storage::CorelogRemoteStorageRequest;
 
@@ -38,6 +41,30 @@ pub(crate) fn start(folder: &Folder, flags: &str) -> Result<Broker, String> {
         command.args(["--http", "off"]);
     }
     Broker::spawn(folder, &mut command).map_err(|ended| ended.log)
+}
+
+#[test]
+fn node_certificates_can_have_wildcards_and_long_names() {
+    let folder = Folder::new("certificate-names");
+    let longest = "abcdefghi.".repeat(25) + "org";
+    corelog(&folder, &format!("cert . --node *.example.org,::1 --node {longest}")).expect("the names are valid");
+    let is_valid_for = |stem: &str, host: &str| {
+        let certificate = CertificateDer::from_pem_file(folder.path(&format!("node-{stem}.pem"))).expect("a PEM file");
+        let parsed = ParsedCertificate::try_from(&certificate).expect("a certificate");
+        rustls::client::verify_server_name(&parsed, &ServerName::try_from(host).expect("a host")).is_ok()
+    };
+    let hosts = ["a.example.org", "::1", "example.org", "a.b.example.org"];
+    assert_eq!(hosts.map(|host| is_valid_for("_wildcard.example.org", host)), [true, true, false, false]);
+    assert!(is_valid_for(&longest[..240], &longest));
+
+    let long_name = format!("a{longest}");
+    let long_label = "a".repeat(64);
+    for host in ["*", "*.org", "a.*.org", "a*.example.org", "a..b", "a:9092", "../a", &long_name, &long_label] {
+        let error = corelog(&folder, &format!("cert refused --node {host}")).expect_err("the name is invalid");
+        assert!(error.contains(&format!("\"{host}\" is not a")), "{error}");
+    }
+    assert!(corelog(&folder, "cert refused --client *.example.org").is_err());
+    assert!(!folder.path("refused").exists());
 }
 
 #[test]

@@ -72,6 +72,7 @@ fn serve(flags: Serve) -> Result<(), String> {
     // An error in the file is reported further down, in the log format that the flags select.
     let log = flags.log_settings(file.as_ref().ok().and_then(Option::as_deref)).or_else(|_| flags.log_settings(None));
     let log_levels = logging::start(log.unwrap_or_default());
+    supervisor::check_threads()?;
     let mut settings = flags.clone().settings_for_start(file?.as_deref())?;
     if flags.check_config {
         // Opening the audit log could create the file, and with the wrong owner.

@@ -34,6 +34,23 @@ pub fn reload_on_hangup(hangups: Hangups, flags: Serve, config: Arc<BrokerConfig
     })
 }
 
+/// Checks that the process may start threads, so that the first component to need one is not blamed.
+///
+/// # Errors
+/// A message with the remedy.
+pub fn check_threads() -> Result<(), String> {
+    linux::spawn_background_thread("probe", || {}).map_err(|error| {
+        let remedy = match error.kind() {
+            io::ErrorKind::PermissionDenied | io::ErrorKind::Unsupported => {
+                "A seccomp profile must allow clone, and must allow clone3 or fail it with ENOSYS. Use the seccomp.json \
+                 of this release, or a newer container engine"
+            }
+            _ => "Raise the limit on threads (ulimit -u, TasksMax=, --pids-limit)",
+        };
+        format!("Cannot start a thread: {error}. {remedy}.")
+    })
+}
+
 /// The phases of a node's lifetime, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
@@ -82,7 +99,8 @@ impl Notifier {
                     own.send("WATCHDOG=1");
                 }
             }
-        })?;
+        })
+        .map_err(|error| io::Error::other(format!("cannot start a thread: {error}")))?;
         Ok(Some(notifier))
     }
 

@@ -118,7 +118,8 @@ pub fn start_audit(path: &Path) -> Result<SyncSender<String>, String> {
             }
         }
     };
-    linux::spawn_background_thread("audit", write).map(|()| sender).map_err(to_message)
+    linux::spawn_background_thread("audit", write).map_err(|error| format!("Cannot start a thread: {error}."))?;
+    Ok(sender)
 }
 
 fn open_audit(path: &Path) -> io::Result<File> {

@@ -97,6 +97,19 @@ fn requested_io_uring_is_refused_with_the_remedy_where_it_is_blocked() {
 }
 
 #[test]
+fn a_refused_thread_is_reported_with_its_cause() {
+    let folder = Folder::new("no-threads");
+    let at_limit = libc::SECCOMP_RET_ERRNO | libc::EAGAIN as u32;
+    for (action, remedy) in [(REFUSE, "seccomp.json"), (at_limit, "--pids-limit")] {
+        let mut command = command(&folder);
+        block(&mut command, &[libc::SYS_clone, libc::SYS_clone3], action).args(LISTEN).args(["--audit-log", "-"]);
+        let exited = Broker::spawn(&folder, &mut command).err().expect("the broker must refuse to start");
+        assert!(exited.failed_cleanly() && exited.log.contains(remedy), "{}", exited.log);
+        assert!(!exited.log.contains("audit"), "{}", exited.log);
+    }
+}
+
+#[test]
 fn doctor_names_the_backend() {
     let folder = Folder::new("doctor-backend");
     for (io, line) in [("auto", "WARN  I/O backend    epoll"), ("epoll", "PASS  I/O"), ("uring", "FAIL  I/O backend")] {

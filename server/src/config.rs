@@ -13,6 +13,7 @@ mod format_options;
 mod kraft;
 mod listeners;
 mod names;
+mod network_defaults;
 mod properties;
 mod providers;
 mod sizes;
@@ -65,7 +66,8 @@ pub struct Serve {
     #[arg(long, help_heading = "Configuration")]
     pub check_config: bool,
     /// Use defaults for tests and laptops: one unpinned shard, little memory and disk space, no initial rebalance delay
-    /// and, without --data-dir, a temporary directory that is deleted at exit. Acknowledged records are still flushed
+    /// and, without --data-dir, a temporary directory that is deleted at exit. Acknowledged records are still
+    /// flushed. With --insecure, it implies --console on, and the container image listens on all addresses
     #[arg(long, help_heading = "Configuration")]
     dev: bool,
     /// Read the KAFKA_* variables, CLUSTER_ID and the files mounted below ROOT as Apache Kafka's container image does.
@@ -373,7 +375,8 @@ pub struct HttpAddress {
 pub struct ConsoleConfig {
     /// The value of `--console`.
     pub mode: ConsoleMode,
-    /// Whether `--console` was given. Only then are anonymous callers admitted on an address beyond loopback.
+    /// Whether `--console` was given, or both `--dev` and `--insecure`. Only then are anonymous callers admitted on an
+    /// address beyond loopback.
     pub is_explicit: bool,
     /// The DNS names, in lower case, that the Host header of a request without TLS may have.
     pub hosts: Vec<String>,
@@ -575,12 +578,10 @@ impl Serve {
         if let Some(dir) = self.kraft.metadata_dir.clone().filter(|dir| !self.data_dir.contains(dir)) {
             self.retire_dir.push(dir);
         }
-        let http = match self.http.as_deref() {
-            Some("off") => None,
-            given => {
-                Some(HttpAddress { address: resolve(given.unwrap_or(DEFAULT_HTTP))?, is_default: given.is_none() })
-            }
-        };
+        let http = self.http_address(&listeners)?;
+        if is_broker {
+            self.log_unreachable_ports(&listeners, http);
+        }
         let is_http_address =
             |address: &SocketAddr| address.port() != 0 && http.is_some_and(|http| http.address == *address);
         if let Some(address) = listeners.iter().map(|it| it.address).find(is_http_address) {
@@ -680,26 +681,10 @@ impl Serve {
         let hosts = self.console_host.iter().map(|host| host.trim()).chain(own).chain(advertised).chain(["localhost"]);
         Ok(ConsoleConfig {
             mode,
-            is_explicit: self.console.is_some(),
+            is_explicit: self.console.is_some() || self.is_open_for_development(),
             hosts: hosts.map(str::to_ascii_lowercase).collect(),
             external_registry: self.external_registry.config()?,
         })
-    }
-
-    /// Adds the default listener if there is none. It is on loopback, except in a container whose only network setting
-    /// is `--insecure`, which gets the default of Apache Kafka's image.
-    fn apply_default_listener(&mut self) {
-        if !self.listen.is_empty() {
-            return;
-        }
-        let has_addresses =
-            !self.advertise.is_empty() || self.is_in_cluster() || self.http.as_ref().is_some_and(|it| it != "off");
-        if self.container.is_some() && self.insecure && !has_addresses {
-            self.listen.push(":9092".to_owned());
-            self.advertise.push("localhost:9092".to_owned());
-        } else {
-            self.listen.push(DEFAULT_LISTEN.to_owned());
-        }
     }
 
     fn has_properties_file(&self) -> bool {

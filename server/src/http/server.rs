@@ -136,8 +136,8 @@ pub fn start(
         );
     } else if is_exposed {
         tracing::warn!(
-            "--console: anyone who can reach {bound} may use the console and the admin API as User:ANONYMOUS, if a \
-             client listener admits that user from there. --metrics-auth protects only the metrics"
+            "anyone who can reach {bound} may use the console and the admin API as User:ANONYMOUS, if a client \
+             listener admits that user from there; see --console. --metrics-auth protects only the metrics"
         );
     }
     runtime.spawn(Arc::new(server).accept(listener));

@@ -221,8 +221,11 @@ impl RegistryClient {
         let Rejection { error_code, message } = serde_json::from_slice(body).unwrap_or_default();
         let url = self.url();
         let message = match message {
-            _ if status == StatusCode::UNAUTHORIZED => {
-                format!("The schema registry at {url} {}", self.target.login.describe_rejection())
+            reason if status == StatusCode::UNAUTHORIZED => {
+                // Only the registry knows whether it offers a login at all.
+                let reason = reason.map(|it| format!(". It says: {}", printable(&self.target.login.redact(it))));
+                let rejection = self.target.login.describe_rejection();
+                format!("The schema registry at {url} {rejection}{}", reason.unwrap_or_default())
             }
             Some(message) => printable(&self.target.login.redact(message)),
             None if status.is_redirection() => {

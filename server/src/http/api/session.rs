@@ -44,7 +44,7 @@ fn reason_for_login(logins: &Logins, peer: &HttpPeer) -> String {
         }
         [] => {
             "No client listener of this node is reachable from all addresses of its HTTP port, and none offers a login \
-               here. Bind --http to the address of a listener."
+               here. Bind --http to the address of a listener, or --listen to all addresses."
                 .to_owned()
         }
         _ if !peer.is_private() => format!("A login is required, and it needs TLS. {TLS_REMEDY}."),

@@ -155,7 +155,7 @@ impl Login {
     /// Explains the status 401, as the rest of a sentence about the registry.
     pub(super) fn describe_rejection(&self) -> &'static str {
         match self {
-            Login::Anonymous => "needs a login; pass a user and a password file for it (see --help)",
+            Login::Anonymous => "rejects callers without a login (see --help for a user and a password file)",
             Login::Withheld => {
                 "needs a login, and the Kafka credentials are not sent without TLS; use an https URL, or pass \
                  --schema-registry-user and --schema-registry-password-file"

@@ -562,6 +562,7 @@ const MAY_BYPASS_IO: [&str; 15] = [
     "engine/runtime/src/io/system.rs",
     "server/broker/src/logging.rs",
     "server/src/host/probes.rs",
+    "server/src/remote_store/tests.rs",
     "server/src/supervisor.rs",
     "server/src/http/server.rs",
     "server/src/http/api/advertised.rs",

@@ -201,17 +201,18 @@ pub struct Serve {
     /// Allow listening on non-loopback addresses without encryption and authentication
     #[arg(long, help_heading = "Security")]
     insecure: bool,
-    /// Object store for topics with remote.storage.enable=true: file:///DIRECTORY or s3://BUCKET/PREFIX. Give every
-    /// node the same store. S3 credentials come from the AWS_* environment variables or the machine's role
+    /// Object store for topics with remote.storage.enable=true: file:///DIRECTORY, s3://BUCKET/PREFIX,
+    /// az://CONTAINER/PREFIX or gs://BUCKET/PREFIX. Give every node the same store. Credentials come from the AWS_*,
+    /// AZURE_* or GOOGLE_* environment variables, or from the machine's identity
     #[arg(long, value_name = "URL", help_heading = "Tiered storage")]
     remote_store: Option<String>,
-    /// URL of an S3-compatible server, with its scheme and port [default: AWS]
+    /// URL of the store's server, with its scheme and port [default: that of AWS, Azure or Google]
     #[arg(long, value_name = "URL", help_heading = "Tiered storage")]
     remote_endpoint: Option<String>,
     /// Region of the S3 bucket [default: AWS_REGION, or us-east-1]
     #[arg(long, value_name = "REGION", help_heading = "Tiered storage")]
     remote_region: Option<String>,
-    /// PEM file with a CA for the S3 server's certificate, in addition to the system's
+    /// PEM file with a CA for the store's certificate, in addition to the system's
     #[arg(long, value_name = "FILE", help_heading = "Tiered storage")]
     remote_ca: Option<PathBuf>,
     /// Whether to read each uploaded object back before it counts as stored [default: true, except on AWS S3]

@@ -1,9 +1,10 @@
-//! The object store of tiered storage: a directory or an S3 bucket, through the `object_store` library.
+//! The object store of tiered storage: a directory or a bucket, through the `object_store` library.
 //!
 //! Requests run on the tokio runtime of the helper CPUs, and wake the requesting core when they end. The library's
 //! retries are off, because the engine has its own.
 
 mod buffers;
+mod errors;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -16,10 +17,12 @@ use engine_runtime::io::store::{
 use engine_runtime::io::{Io, LocalFuture};
 use futures_lite::StreamExt;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
+use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
+use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as ObjectPath;
 use object_store::prefix::PrefixStore;
-use object_store::{Certificate, GetOptions, GetResultPayload, ObjectStoreExt, RetryConfig};
+use object_store::{Certificate, ClientOptions, Error, GetOptions, GetResultPayload, ObjectStoreExt, RetryConfig};
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 
@@ -33,8 +36,10 @@ type Client = Arc<dyn object_store::ObjectStore>;
 pub enum Location {
     /// A directory, which may be a network mount.
     Directory(PathBuf),
-    /// A bucket of S3 or of a compatible server.
-    S3 {
+    /// A bucket, which Azure calls a container.
+    Bucket {
+        /// The protocol.
+        service: Service,
         /// The bucket's name.
         bucket: String,
         /// The directory within the bucket; may be empty.
@@ -42,24 +47,42 @@ pub enum Location {
     },
 }
 
+/// The protocol of a bucket.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Service {
+    /// S3, or a compatible server.
+    S3,
+    /// Azure Blob Storage.
+    Azure,
+    /// Google Cloud Storage.
+    Google,
+}
+
+const CREDENTIALS_HINT: &str = "Credentials go into environment variables, such as AWS_ACCESS_KEY_ID and \
+                                AWS_SECRET_ACCESS_KEY, AZURE_STORAGE_ACCOUNT_KEY or GOOGLE_APPLICATION_CREDENTIALS";
+
 impl Location {
-    /// Parses `file:///DIR` or `s3://BUCKET/PREFIX`.
+    /// Parses the value of `--remote-store`.
     ///
     /// # Errors
     /// A message for the operator. It does not repeat `url`, which might hold credentials.
     pub fn parse(url: &str) -> Result<Location, String> {
-        match url.split_once("://") {
-            Some(("file", dir)) if dir.starts_with('/') => Ok(Location::Directory(dir.into())),
-            Some(("s3", path)) if !path.contains(['@', '?']) && !path.starts_with('/') && !path.is_empty() => {
-                let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-                Ok(Location::S3 { bucket: bucket.into(), prefix: prefix.trim_matches('/').into() })
+        let (scheme, path) = url.split_once("://").unwrap_or_default();
+        let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
+        let is_bucket = !bucket.is_empty() && !path.contains(['@', '?']);
+        let service = match scheme {
+            "file" if path.starts_with('/') => return Ok(Location::Directory(path.into())),
+            "s3" if is_bucket => Service::S3,
+            "az" if is_bucket => Service::Azure,
+            "gs" if is_bucket => Service::Google,
+            _ => {
+                return Err(format!(
+                    "--remote-store must be file:///DIRECTORY, s3://BUCKET/PREFIX, az://CONTAINER/PREFIX or \
+                     gs://BUCKET/PREFIX. {CREDENTIALS_HINT}."
+                ));
             }
-            _ => Err(
-                "--remote-store must be file:///DIRECTORY or s3://BUCKET/PREFIX. Credentials go into the environment \
-                      variables AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY."
-                    .into(),
-            ),
-        }
+        };
+        Ok(Location::Bucket { service, bucket: bucket.into(), prefix: prefix.trim_matches('/').into() })
     }
 }
 
@@ -68,9 +91,9 @@ impl Location {
 pub struct RemoteConfig {
     /// The store.
     pub location: Location,
-    /// The URL of a server other than AWS S3.
+    /// The URL of a server other than the service's own.
     pub endpoint: Option<String>,
-    /// The bucket's region.
+    /// The region of an S3 bucket.
     pub region: Option<String>,
     /// A PEM file with further CAs for the server's certificate.
     pub ca: Option<PathBuf>,
@@ -82,7 +105,7 @@ impl RemoteConfig {
     fn s3_builder(&self, bucket: &str) -> AmazonS3Builder {
         let mut builder = AmazonS3Builder::from_env()
             .with_bucket_name(bucket)
-            .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
+            .with_retry(no_retries())
             .with_checksum_algorithm(Checksum::SHA256)
             .with_disable_bulk_delete(true);
         if let Some(endpoint) = &self.endpoint {
@@ -91,30 +114,69 @@ impl RemoteConfig {
         self.region.iter().fold(builder, AmazonS3Builder::with_region)
     }
 
+    /// Completes `builder`, which has the values of the environment.
+    fn azure_builder(&self, mut builder: MicrosoftAzureBuilder) -> Result<MicrosoftAzureBuilder, String> {
+        if builder.get_config_value(&AzureConfigKey::AccountName).is_none() {
+            return Err("set the environment variable AZURE_STORAGE_ACCOUNT_NAME to the container's account".into());
+        }
+        if builder.get_config_value(&AzureConfigKey::CredentialType).as_deref() == Some("azure_cli") {
+            return Err("the broker does not run the program az; choose another AZURE_CREDENTIAL_TYPE".into());
+        }
+        let endpoint = self.endpoint.clone().or(builder.get_config_value(&AzureConfigKey::Endpoint));
+        if let Some(url) = &endpoint {
+            builder = builder.with_endpoint(url.trim_end_matches('/').to_owned());
+        }
+        Ok(builder.with_use_azure_cli(false).with_retry(no_retries()).with_client_options(self.options(endpoint)?))
+    }
+
+    /// Completes `builder`, which has the values of the environment.
+    fn google_builder(&self, mut builder: GoogleCloudStorageBuilder) -> Result<GoogleCloudStorageBuilder, String> {
+        // Errors quote these paths.
+        let paths = [GoogleConfigKey::ServiceAccount, GoogleConfigKey::ApplicationCredentials];
+        if paths.iter().filter_map(|key| builder.get_config_value(key)).any(|path| path.contains('{')) {
+            return Err("a GOOGLE_* variable has a key in place of a path; use GOOGLE_SERVICE_ACCOUNT_KEY".into());
+        }
+        let endpoint = self.endpoint.clone().or(builder.get_config_value(&GoogleConfigKey::BaseUrl));
+        if let Some(url) = &endpoint {
+            builder = builder.with_base_url(url.trim_end_matches('/'));
+        }
+        Ok(builder.with_disable_bulk_delete(true).with_retry(no_retries()).with_client_options(self.options(endpoint)?))
+    }
+
     /// Creates a client, without contacting the store. This loads the credentials again.
-    #[expect(clippy::disallowed_methods, reason = "runs at startup and on the store's own threads")]
     fn connect(&self) -> Result<Client, String> {
-        let (bucket, prefix) = match &self.location {
+        let client = match &self.location {
             Location::Directory(dir) => {
-                let files = LocalFileSystem::new_with_prefix(dir).map_err(|error| error.to_string())?;
-                return Ok(Arc::new(files.with_fsync(true)));
+                LocalFileSystem::new_with_prefix(dir).map(|files| Arc::new(files.with_fsync(true)) as Client)
             }
-            Location::S3 { bucket, prefix } => (bucket, prefix),
+            Location::Bucket { service: Service::S3, bucket, prefix } => {
+                let builder = self.s3_builder(bucket);
+                let options = self.options(builder.get_config_value(&AmazonS3ConfigKey::Endpoint))?;
+                builder.with_client_options(options).build().map(|store| below(store, prefix))
+            }
+            Location::Bucket { service: Service::Azure, bucket, prefix } => {
+                let builder = self.azure_builder(MicrosoftAzureBuilder::from_env())?;
+                builder.with_container_name(bucket).build().map(|store| below(store, prefix))
+            }
+            Location::Bucket { service: Service::Google, bucket, prefix } => {
+                let builder = self.google_builder(GoogleCloudStorageBuilder::from_env())?;
+                builder.with_bucket_name(bucket).build().map(|store| below(store, prefix))
+            }
         };
-        let builder = self.s3_builder(bucket);
-        let endpoint = builder.get_config_value(&AmazonS3ConfigKey::Endpoint);
-        // Errors quote the endpoint, so it must not hold a password.
+        client.map_err(|error| error.to_string())
+    }
+
+    /// Returns the HTTP options for a server other than the service's own, if there is an `endpoint`.
+    #[expect(clippy::disallowed_methods, reason = "runs at startup and on the store's own threads")]
+    fn options(&self, endpoint: Option<String>) -> Result<ClientOptions, String> {
+        // Errors quote the endpoint, so it must not hold a password or a token.
         if endpoint.as_ref().is_some_and(|url| {
             !matches!(url.split_once("://"), Some(("http" | "https", _))) || url.contains(['@', '?'])
         }) {
-            return Err(
-                "the endpoint must be https://HOST[:PORT] or http://HOST[:PORT], without credentials. Those go into \
-                        the environment variables AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
-                    .into(),
-            );
+            return Err(format!("the endpoint must be https://HOST[:PORT] or http://HOST[:PORT]. {CREDENTIALS_HINT}"));
         }
         let is_plain = endpoint.is_some_and(|url| url.starts_with("http://"));
-        let mut options = object_store::ClientOptions::new().with_allow_http(is_plain).with_timeout_disabled();
+        let mut options = ClientOptions::new().with_allow_http(is_plain).with_timeout_disabled();
         if let Some(path) = &self.ca {
             let unreadable =
                 |error: &dyn std::fmt::Display| format!("cannot read --remote-ca {}: {error}", path.display());
@@ -123,11 +185,18 @@ impl RemoteConfig {
             if certificates.is_empty() {
                 return Err(unreadable(&"the file has no PEM certificate"));
             }
-            options = certificates.into_iter().fold(options, object_store::ClientOptions::with_root_certificate);
+            options = certificates.into_iter().fold(options, ClientOptions::with_root_certificate);
         }
-        let bucket = builder.with_client_options(options).build().map_err(|error| error.to_string())?;
-        Ok(Arc::new(PrefixStore::new(bucket, prefix.as_str())))
+        Ok(options)
     }
+}
+
+fn no_retries() -> RetryConfig {
+    RetryConfig { max_retries: 0, ..RetryConfig::default() }
+}
+
+fn below(store: impl object_store::ObjectStore, prefix: &str) -> Client {
+    Arc::new(PrefixStore::new(store, prefix))
 }
 
 #[derive(Debug)]
@@ -136,6 +205,8 @@ struct Backend {
     /// `None` until the first request, and after the store has rejected the credentials.
     client: Mutex<Option<Client>>,
     buffers: BufferPool,
+    /// True if the URL of each request has a SAS token.
+    has_secret_urls: bool,
 }
 
 /// The configured store.
@@ -152,18 +223,20 @@ impl RemoteStore {
     /// # Errors
     /// A message for the operator if the flags are invalid or the threads cannot be started.
     pub fn start(config: &RemoteConfig) -> Result<Arc<dyn ObjectStore>, String> {
-        let (client, is_aws) = match &config.location {
-            Location::Directory(_) => (None, false),
-            Location::S3 { bucket, .. } => {
-                let client = config.connect().map_err(|reason| format!("Cannot use --remote-store: {reason}."))?;
-                (Some(client), config.s3_builder(bucket).get_config_value(&AmazonS3ConfigKey::Endpoint).is_none())
-            }
-        };
+        let is_bucket = matches!(config.location, Location::Bucket { .. });
+        let client = is_bucket.then(|| config.connect()).transpose();
+        let client = client.map_err(|reason| format!("Cannot use --remote-store: {reason}."))?;
+        // The library sends a checksum only to S3, and other servers with that protocol may ignore it.
+        let is_aws = matches!(&config.location, Location::Bucket { service: Service::S3, bucket, .. }
+            if config.s3_builder(bucket).get_config_value(&AmazonS3ConfigKey::Endpoint).is_none());
+        let has_secret_urls = matches!(config.location, Location::Bucket { service: Service::Azure, .. })
+            && MicrosoftAzureBuilder::from_env().get_config_value(&AzureConfigKey::SasKey).is_some();
         Ok(Arc::new(RemoteStore {
             backend: Arc::new(Backend {
                 config: config.clone(),
                 client: Mutex::new(client),
                 buffers: BufferPool::default(),
+                has_secret_urls,
             }),
             runtime: runtime::handle()
                 .map_err(|error| format!("Cannot start the threads of the remote store: {error}."))?,
@@ -204,8 +277,13 @@ impl Backend {
         self.client.lock().expect("the store client's lock is not poisoned")
     }
 
-    async fn get(&self, client: &Client, name: String, range: std::ops::Range<u64>) -> object_store::Result<Bytes> {
-        let result = client.get_opts(&name.into(), GetOptions::new().with_range(Some(range))).await?;
+    async fn get(
+        &self,
+        client: &Client,
+        name: &ObjectPath,
+        range: std::ops::Range<u64>,
+    ) -> object_store::Result<Bytes> {
+        let result = client.get_opts(name, GetOptions::new().with_range(Some(range))).await?;
         let GetResultPayload::Stream(mut chunks) = result.payload else { return result.bytes().await };
         let mut buffer = self.buffers.take((result.range.end - result.range.start) as usize);
         while let Some(chunk) = chunks.try_next().await? {
@@ -238,43 +316,97 @@ impl Backend {
                 self.cached_client().insert(client).clone()
             }
         };
-        let is_get = matches!(request, StoreRequest::Get { .. });
-        let result = match request {
-            StoreRequest::Put { name, bytes } => client.put(&name.into(), bytes.into()).await.map(drop),
+        match request {
+            StoreRequest::Put { name, bytes } => {
+                client.put(&name.into(), bytes.into()).await.map_err(|error| self.on_failure(&error))?;
+            }
             StoreRequest::Get { name, range } => {
-                self.get(&client, name, range).await.map(|bytes| response.bytes = bytes)
+                let name = ObjectPath::from(name);
+                match self.get(&client, &name, range).await {
+                    Ok(bytes) => response.bytes = bytes,
+                    Err(error) => {
+                        self.confirm_missing(&client, &name, &error).await?;
+                        return Err(StoreError::new(StoreErrorKind::NotFound, "the object was not found"));
+                    }
+                }
             }
-            StoreRequest::List { directory, after } => {
-                let directory = ObjectPath::from(directory);
-                let listed = match after.is_empty() {
-                    true => client.list(Some(&directory)),
-                    false => client.list_with_offset(Some(&directory), &after.into()),
-                };
-                let names = listed.take(MAX_LISTED_NAMES).map(|object| object.map(|object| object.location.into()));
-                names.try_collect().await.map(|names| response.names = names)
+            StoreRequest::List { directory, after } => response.names = self.list(&client, &directory, &after).await?,
+            StoreRequest::Delete { name } => {
+                let name = ObjectPath::from(name);
+                if let Err(error) = client.delete(&name).await {
+                    self.confirm_missing(&client, &name, &error).await?;
+                }
             }
-            StoreRequest::Delete { name } => match client.delete(&name.into()).await {
-                Err(object_store::Error::NotFound { .. }) => Ok(()),
-                deleted => deleted,
-            },
+        }
+        Ok(response)
+    }
+
+    /// Serves [`StoreRequest::List`]. Some servers ignore `after`. A wrong order is an error, because the next page
+    /// would leave out names.
+    async fn list(&self, client: &Client, directory: &str, after: &str) -> Result<Vec<String>, StoreError> {
+        let directory = ObjectPath::from(directory);
+        let mut listed = match after.is_empty() {
+            true => client.list(Some(&directory)),
+            false => client.list_with_offset(Some(&directory), &ObjectPath::parse(after).map_err(unavailable)?),
         };
-        result.map(|()| response).map_err(|error| match error {
-            // For other requests, it is the bucket that is missing.
-            object_store::Error::NotFound { .. } if is_get => {
-                StoreError::new(StoreErrorKind::NotFound, error.to_string())
+        let mut names = Vec::new();
+        let mut previous = String::new();
+        while names.len() < MAX_LISTED_NAMES {
+            let Some(object) = listed.try_next().await.map_err(|error| self.on_failure(&error))? else { break };
+            // Some tools create an object for each folder.
+            if object.location == directory {
+                continue;
             }
-            object_store::Error::PermissionDenied { .. } | object_store::Error::Unauthenticated { .. } => {
-                self.cached_client().take();
-                // The server's response can quote the access key.
-                StoreError::new(StoreErrorKind::Denied, "the store denies access with these credentials")
+            let name = object.location.to_string();
+            if !object.location.prefix_matches(&directory) {
+                return Err(unavailable(format!(
+                    "the store lists {name:.200} from another directory; check the server"
+                )));
             }
-            error => {
-                // Only the innermost error tells a refused connection from an untrusted certificate.
-                let causes = std::iter::successors(std::error::Error::source(&error), |cause| cause.source());
-                let (text, cause) = (error.to_string(), causes.last().map(ToString::to_string).unwrap_or_default());
-                unavailable(if text.contains(&cause) { text } else { format!("{text}: {cause}") })
+            if name <= previous {
+                return Err(unavailable(format!(
+                    "the store lists {name:.200} after {previous:.200}; use a store with sorted listings, which \
+                     excludes S3 directory buckets and Azure accounts with a hierarchical namespace"
+                )));
             }
-        })
+            previous.clone_from(&name);
+            if name.as_str() > after {
+                names.push(name);
+            }
+        }
+        Ok(names)
+    }
+
+    /// Succeeds if `error` means that the object `name` is missing. A missing bucket has the same HTTP status, so a
+    /// response that does not say which is missing needs a listing.
+    async fn confirm_missing(&self, client: &Client, name: &ObjectPath, error: &Error) -> Result<(), StoreError> {
+        if !matches!(error, Error::NotFound { .. }) || errors::names_missing_bucket(error) {
+            return Err(self.on_failure(error));
+        }
+        if matches!(self.config.location, Location::Directory(_)) || errors::names_missing_object(error) {
+            return Ok(());
+        }
+        let mut listed = client.list(Some(name));
+        listed.try_next().await.map(drop).map_err(|error| self.on_failure(&error))
+    }
+
+    /// Converts an error that is not about a missing object. After a denial, the credentials are loaded again.
+    fn on_failure(&self, error: &Error) -> StoreError {
+        if errors::is_denial(error) {
+            self.cached_client().take();
+            // The server's response can quote the access key.
+            return StoreError::new(StoreErrorKind::Denied, "the store denies access with these credentials");
+        }
+        let is_missing = matches!(error, Error::NotFound { .. }) || errors::names_missing_bucket(error);
+        match &self.config.location {
+            Location::Bucket { service, bucket, .. } if is_missing => {
+                let noun = if *service == Service::Azure { "container" } else { "bucket" };
+                unavailable(format!(
+                    "the {noun} {bucket} does not exist; create it, or correct --remote-store or --remote-endpoint"
+                ))
+            }
+            _ => unavailable(errors::describe(error, self.has_secret_urls)),
+        }
     }
 }
 
@@ -343,25 +475,4 @@ fn check_no_link(root: &Path, request: &StoreRequest) -> std::io::Result<()> {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn an_endpoint_needs_a_scheme_and_has_no_credentials() {
-        for endpoint in ["http://user:hunter2@host", "host:9000"] {
-            let location = Location::parse("s3://b").expect("a valid URL");
-            let config =
-                RemoteConfig { location, endpoint: Some(endpoint.into()), region: None, ca: None, verify: None };
-            assert!(config.connect().is_err_and(|it| it.contains("the endpoint must be") && !it.contains("hunter2")));
-        }
-    }
-
-    #[test]
-    fn location_is_parsed_without_repeating_credentials() {
-        assert_eq!(Location::parse("file:///mnt/a"), Ok(Location::Directory("/mnt/a".into())));
-        assert_eq!(Location::parse("s3://b/p/q/"), Ok(Location::S3 { bucket: "b".into(), prefix: "p/q".into() }));
-        for url in ["/mnt/a", "file://a", "s3://", "s3://key:hunter2@b/p", "gs://b"] {
-            assert!(!Location::parse(url).expect_err(url).contains("hunter2"));
-        }
-    }
-}
+mod tests;

@@ -1,0 +1,190 @@
+#![expect(clippy::disallowed_methods, reason = "the tests run an HTTP server")]
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use super::*;
+
+const SERVICES: [Service; 3] = [Service::S3, Service::Azure, Service::Google];
+const SECRET: &str = "hunter2";
+
+fn config(service: Service, endpoint: &str) -> RemoteConfig {
+    let location = Location::Bucket { service, bucket: "b".into(), prefix: String::new() };
+    RemoteConfig { location, endpoint: Some(endpoint.into()), region: None, ca: None, verify: None }
+}
+
+fn azure_with_token() -> MicrosoftAzureBuilder {
+    MicrosoftAzureBuilder::new().with_account("a").with_config(AzureConfigKey::SasKey, format!("sig={SECRET}"))
+}
+
+/// Sends `request` to a server that answers each request line with a status and a body.
+fn ask(
+    service: Service,
+    request: StoreRequest,
+    respond: impl Fn(&str) -> (u16, String) + Send + 'static,
+) -> Result<StoreResponse, StoreError> {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().map_while(Result::ok).map(BufReader::new) {
+            let head = Vec::from_iter((&mut stream).lines().map_while(Result::ok).take_while(|line| !line.is_empty()));
+            let length = head.iter().find_map(|line| line.strip_prefix("content-length: ")?.parse::<usize>().ok());
+            let mut content = vec![0; length.unwrap_or(0)];
+            stream.read_exact(&mut content).unwrap();
+            let (status, body) = respond(&head[0]);
+            let length = body.len();
+            let response =
+                format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}");
+            stream.get_mut().write_all(response.as_bytes()).unwrap();
+        }
+    });
+    let config = config(service, &endpoint);
+    // The test depends on neither the proxy nor the CAs of the machine.
+    let options =
+        ClientOptions::new().with_allow_http(true).with_proxy_url(&endpoint).with_allow_invalid_certificates(true);
+    let client = match service {
+        Service::S3 => {
+            below(config.s3_builder("b").with_skip_signature(true).with_client_options(options).build().unwrap(), "")
+        }
+        Service::Azure => {
+            let builder = config.azure_builder(azure_with_token()).unwrap();
+            below(builder.with_container_name("b").with_client_options(options).build().unwrap(), "")
+        }
+        Service::Google => {
+            let builder = config.google_builder(GoogleCloudStorageBuilder::new().with_bearer_token(SECRET)).unwrap();
+            below(builder.with_bucket_name("b").with_client_options(options).build().unwrap(), "")
+        }
+    };
+    let has_secret_urls = service == Service::Azure;
+    let backend = Backend { config, client: Mutex::new(Some(client)), buffers: BufferPool::default(), has_secret_urls };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(Arc::new(backend).serve(request))
+}
+
+fn get() -> StoreRequest {
+    StoreRequest::Get { name: "d/x".into(), range: 0..1 }
+}
+
+fn list(after: &str) -> StoreRequest {
+    StoreRequest::List { directory: "d".into(), after: after.into() }
+}
+
+/// Returns each kind of request for each service.
+fn all_requests() -> impl Iterator<Item = (Service, StoreRequest)> {
+    SERVICES.into_iter().flat_map(|service| {
+        let put = StoreRequest::Put { name: "d/x".into(), bytes: Bytes::from_static(b"x") };
+        [put, get(), list(""), StoreRequest::Delete { name: "d/x".into() }].map(|request| (service, request))
+    })
+}
+
+fn failure(status: u16, code: &str) -> (u16, String) {
+    (status, format!("<Error><Code>{code}</Code></Error>"))
+}
+
+fn listing(service: Service, names: &[String]) -> (u16, String) {
+    let entries = String::from_iter(names.iter().map(|name| match service {
+        Service::Azure => format!(
+            "<Blob><Name>{name}</Name><Properties><Last-Modified>Thu, 01 Jan 2026 00:00:00 GMT</Last-Modified>\
+             <Content-Length>1</Content-Length><Content-Type>x</Content-Type></Properties></Blob>"
+        ),
+        _ => format!(
+            "<Contents><Key>{name}</Key><Size>1</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
+        ),
+    }));
+    match service {
+        Service::Azure => (200, format!("<EnumerationResults><Blobs>{entries}</Blobs></EnumerationResults>")),
+        _ => (200, format!("<ListBucketResult>{entries}</ListBucketResult>")),
+    }
+}
+
+#[test]
+fn a_listing_that_ignores_its_start_gives_a_full_page_after_it() {
+    let names = Vec::from_iter((0..MAX_LISTED_NAMES + 20).map(|number| format!("d/{number:04}")));
+    for service in SERVICES {
+        let response = listing(service, &names);
+        let found = ask(service, list(&names[9]), move |_| response.clone()).unwrap();
+        assert_eq!(found.names, names[10..10 + MAX_LISTED_NAMES]);
+    }
+}
+
+#[test]
+fn a_wrong_listing_is_an_error() {
+    let cases = [(["d/2", "d/1"], "sorted"), (["d/1", "d/1"], "sorted"), (["d/1", "e/1"], "another directory")];
+    for service in SERVICES {
+        for (names, words) in cases {
+            let error = ask(service, list(""), move |_| listing(service, &names.map(String::from))).unwrap_err();
+            assert!(error.kind == StoreErrorKind::Unavailable && error.message.contains(words), "{error:?}");
+        }
+    }
+}
+
+#[test]
+fn a_missing_bucket_is_neither_empty_nor_a_missing_object() {
+    for (service, request) in all_requests() {
+        let code = if service == Service::Azure { "ContainerNotFound" } else { "NoSuchBucket" };
+        let error = ask(service, request.clone(), move |_| failure(404, code)).unwrap_err();
+        assert!(error.kind == StoreErrorKind::Unavailable && error.message.contains("b does not exist"), "{error:?}");
+        assert_eq!(ask(service, request, |_| (404, String::new())).unwrap_err().kind, StoreErrorKind::Unavailable);
+    }
+}
+
+#[test]
+fn a_missing_object_is_shown_by_its_code_or_by_a_listing() {
+    for service in SERVICES {
+        let code = if service == Service::Azure { "BlobNotFound" } else { "NoSuchKey" };
+        assert_eq!(ask(service, get(), move |_| failure(404, code)).unwrap_err().kind, StoreErrorKind::NotFound);
+        let respond =
+            move |line: &str| if line.contains("list") { listing(service, &[]) } else { (404, String::new()) };
+        assert_eq!(ask(service, get(), respond).unwrap_err().kind, StoreErrorKind::NotFound);
+    }
+    ask(Service::Google, StoreRequest::Delete { name: "d/x".into() }, |_| failure(404, "NoSuchKey")).unwrap();
+}
+
+#[test]
+fn a_failure_is_not_retried_and_shows_no_token() {
+    for (service, request) in all_requests() {
+        for (status, kind) in [(403, StoreErrorKind::Denied), (502, StoreErrorKind::Unavailable)] {
+            let count = Arc::new(AtomicUsize::new(0));
+            let counted = count.clone();
+            let quote = move |line: &str| {
+                counted.fetch_add(1, Ordering::Relaxed);
+                (status, line.to_owned())
+            };
+            let error = ask(service, request.clone(), quote).unwrap_err();
+            assert!(error.kind == kind && !error.message.contains(SECRET), "{service:?} {request:?}: {error:?}");
+            assert_eq!(count.load(Ordering::Relaxed), 1);
+        }
+    }
+}
+
+#[test]
+fn the_program_az_is_never_run() {
+    let config = config(Service::Azure, "https://host");
+    assert!(config.azure_builder(azure_with_token().with_credential_type("azure_cli")).is_err());
+    let builder = config.azure_builder(azure_with_token().with_use_azure_cli(true)).unwrap();
+    assert_eq!(builder.get_config_value(&AzureConfigKey::UseAzureCli).as_deref(), Some("false"));
+}
+
+#[test]
+fn an_endpoint_needs_a_scheme_and_has_no_credentials() {
+    for endpoint in ["http://user:hunter2@host", "https://host?sig=hunter2", "host:9000"] {
+        let config = config(Service::S3, endpoint);
+        let azure = config.azure_builder(azure_with_token()).err();
+        let google = config.google_builder(GoogleCloudStorageBuilder::new()).err();
+        for error in [config.connect().err(), azure, google] {
+            assert!(error.is_some_and(|it| it.contains("the endpoint must be") && !it.contains(SECRET)));
+        }
+    }
+}
+
+#[test]
+fn location_is_parsed_without_repeating_credentials() {
+    assert_eq!(Location::parse("file:///mnt/a"), Ok(Location::Directory("/mnt/a".into())));
+    for (scheme, service) in ["s3", "az", "gs"].into_iter().zip(SERVICES) {
+        let expected = Location::Bucket { service, bucket: "b".into(), prefix: "p/q".into() };
+        assert_eq!(Location::parse(&format!("{scheme}://b/p/q/")), Ok(expected));
+    }
+    for url in ["/mnt/a", "file://a", "s3://", "gs:///p", "s3://key:hunter2@b/p", "az://b?sig=hunter2", "ftp://b"] {
+        assert!(!Location::parse(url).expect_err(url).contains(SECRET));
+    }
+}

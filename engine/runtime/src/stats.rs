@@ -322,6 +322,8 @@ pub struct HousekeepingStats {
 pub struct ReplicationStats {
     /// The number of times this broker became a partition's leader.
     pub leader_changes: Counter,
+    /// The number of unclean elections while this node was the active controller.
+    pub unclean_elections: Counter,
     /// The number of followers removed from the ISR of partitions that this broker leads.
     pub isr_shrinks: Counter,
     /// The number of followers added to the ISR of partitions that this broker leads; the counterpart of

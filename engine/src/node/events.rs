@@ -110,14 +110,15 @@ impl EventLog {
         EventLog { io: io.clone(), partitions: RefCell::default(), slow_nodes: RefCell::default() }
     }
 
-    /// Logs or counts the changes from `before` to `after`, which `delta` lists.
+    /// Logs or counts the changes from `before` to `after`, which `delta` lists. Returns the number of unclean
+    /// elections among them.
     pub(super) async fn record(
         &self,
         before: &MetadataImage,
         after: &MetadataImage,
         delta: &MetadataDelta,
         yield_budget: &YieldBudget,
-    ) {
+    ) -> usize {
         let io = &self.io;
         // A single node registers itself at every start, and has no other nodes.
         if delta.has_brokers && !after.is_single_node() {
@@ -138,6 +139,7 @@ impl EventLog {
             }
         }
         topics.log(io);
+        topics.elected_uncleanly.count
     }
 
     fn compare(&self, old: &Topic, new: &Topic, image: &MetadataImage, topics: &mut TopicChanges) {

@@ -102,7 +102,10 @@ impl Core {
                 let (before, (image, delta)) = (self.image(), member.next_image().await);
                 self.publish((image.clone(), delta.clone())).await;
                 member.on_published(image.offset);
-                events.record(&before, &image, &delta, &YieldBudget::new(self.io())).await;
+                let unclean_elections = events.record(&before, &image, &delta, &YieldBudget::new(self.io())).await;
+                if member.is_active() {
+                    self.io().stats().replication.unclean_elections.add(unclean_elections as u64);
+                }
             }
         };
         let forward = async {

@@ -100,6 +100,7 @@ fn render(cores: &[Arc<CoreStats>], node: &Node, process: &ProcessStats) -> Stri
     text.requests();
     text.produce();
     text.journal();
+    text.leadership(node);
     text.replication();
     slow_brokers::render(&mut text, node);
     text.connections();
@@ -320,6 +321,23 @@ impl Renderer<'_> {
         let help = "Seconds to complete a checkpoint, including the segment flushes before it.";
         self.family("corelog_checkpoint_seconds", "histogram", help);
         self.histogram("corelog_checkpoint_seconds", "", |core| &core.housekeeping.checkpoints);
+    }
+
+    fn leadership(&mut self, node: &Node) {
+        let mut led = 0_usize;
+        let mut at_min_isr = 0_usize;
+        for topic in node.image.topics.values() {
+            let min_isr = node.image.min_insync_replicas(topic);
+            for state in topic.partitions.iter().filter(|state| state.leader == node.settings.node_id) {
+                led += 1;
+                at_min_isr += usize::from(state.isr.len() == state.effective_min_isr(min_isr));
+            }
+        }
+        self.one("corelog_leader_partitions", "gauge", "Partitions led by this broker.", led);
+        let help = "Partitions led by this broker whose ISR has exactly min.insync.replicas members.";
+        self.one("corelog_at_min_isr_partitions", "gauge", help, at_min_isr);
+        let help = "Unclean leader elections while this node was the active controller. Each may have lost records.";
+        self.counter("corelog_unclean_elections_total", help, |core| &core.replication.unclean_elections);
     }
 
     fn replication(&mut self) {

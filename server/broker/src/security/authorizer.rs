@@ -274,6 +274,7 @@ mod tests {
             ("authorizer.class.name", engine_metadata::metadata::configs::broker_configs::STANDARD_AUTHORIZER);
         let strict = authorizer(&[standard]).expect("an authorizer is configured");
         assert!(!strict.allows_without_acl && strict.super_users.is_empty());
+        assert_eq!(authorizer(&[(standard.0, "kafka.security.authorizer.AclAuthorizer")]), Some(strict));
         let open = authorizer(&[
             standard,
             ("super.users", "User:admin; User:CN=a,O=b"),

@@ -31,7 +31,7 @@ pub enum UpdateMode {
     PerBroker,
 }
 
-/// The only supported class for `authorizer.class.name`.
+/// The usual class for `authorizer.class.name`.
 pub const STANDARD_AUTHORIZER: &str = "org.apache.kafka.metadata.authorizer.StandardAuthorizer";
 
 /// The SASL mechanism prefixes used in per-listener config names.
@@ -524,6 +524,17 @@ mod tests {
         rejected("listener.security.protocol.map", "PLAINTEXT:SSL");
         rejected("listener.security.protocol.map", "PLAINTEXT:PLAINTEXT,X:Y");
         rejected("listener.name.a.plain.sasl.server.callback.handler.class", "com.example.Mine");
+    }
+
+    #[test]
+    fn class_names_of_kafka_3_are_accepted() {
+        let handler = "org.apache.kafka.common.security.oauthbearer.secured.OAuthBearerValidatorCallbackHandler";
+        let settings = [
+            ("authorizer.class.name", "kafka.security.authorizer.AclAuthorizer"),
+            ("listener.name.a.oauthbearer.sasl.server.callback.handler.class", handler),
+        ];
+        let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
+        Settings::new(0, BTreeMap::from(settings)).expect("the old names are accepted");
     }
 
     #[test]

@@ -11,10 +11,14 @@ const RACK_AWARE_SELECTOR: &str = "org.apache.kafka.common.replica.RackAwareRepl
 /// The only accepted value of `principal.builder.class`.
 const PRINCIPAL_BUILDER: &str = "org.apache.kafka.common.security.authenticator.DefaultKafkaPrincipalBuilder";
 
+/// The accepted values of `authorizer.class.name`. The last is that of a Kafka with ZooKeeper, and has the same rules.
+const AUTHORIZERS: &[&str] = &["", STANDARD_AUTHORIZER, "kafka.security.authorizer.AclAuthorizer"];
 /// The accepted values of `sasl.server.callback.handler.class`. Custom handlers are rejected, because they would
 /// validate credentials differently.
 const CALLBACK_HANDLERS: &[&str] = &[
     "org.apache.kafka.common.security.oauthbearer.OAuthBearerValidatorCallbackHandler",
+    // The name of the same class in Kafka 3.
+    "org.apache.kafka.common.security.oauthbearer.secured.OAuthBearerValidatorCallbackHandler",
     "org.apache.kafka.common.security.plain.internals.PlainServerCallbackHandler",
     "org.apache.kafka.common.security.scram.internals.ScramServerCallbackHandler",
 ];
@@ -42,7 +46,7 @@ pub(super) const CONFIGS: &[BrokerConfigDef] = configs! {
     /// Whether all users may access a resource that has no ACLs.
     supported("allow.everyone.if.no.acl.found", T::Boolean, Some("false"), V::Any, Fixed),
     /// The authorizer. Empty disables authorization; the class name of Kafka's StandardAuthorizer enables ACLs.
-    supported("authorizer.class.name", T::String, Some(""), V::OneOf(&["", STANDARD_AUTHORIZER]), Fixed),
+    supported("authorizer.class.name", T::String, Some(""), V::OneOf(AUTHORIZERS), Fixed),
     /// Whether a missing topic is created when a client requests its metadata and allows automatic creation.
     supported("auto.create.topics.enable", T::Boolean, Some("true"), V::Any, Fixed),
     /// Whether partition leadership automatically moves back to the preferred replicas.

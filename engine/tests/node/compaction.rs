@@ -93,6 +93,37 @@ fn a_small_log_is_compacted_too() {
     assert_eq!(left, 0, "compaction must remove all records of deleted keys");
 }
 
+#[test]
+fn tombstones_with_unlimited_retention_stay_unchanged_until_it_is_lowered() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    let settings =
+        ["log.cleaner.backoff.ms", "log.retention.check.interval.ms"].map(|name| (name.to_owned(), "1000".into()));
+    let config =
+        NodeConfig { settings: Settings::new(1, settings.into()).expect("valid settings"), ..TestNode::config(1) };
+    let topic = [("cleanup.policy", "compact"), ("max.compaction.lag.ms", "3000")];
+    let broker = Broker::start(world.clone(), node, config, 1, &topic);
+    let append = |key: &[u8], value: Option<&[u8]>| {
+        let mut batch = BatchBuilder::new();
+        batch.append(broker.core.io().wall_clock_ms(), Some(key), value, &[]);
+        assert_eq!(broker.append_one(broker.id(0), &batch), ErrorCode::None);
+    };
+    append(b"deleted", Some(b"1"));
+    append(b"deleted", None);
+    for (retention, expected) in [("9223372036854775807", vec![(1, None)]), ("1000", Vec::new())] {
+        broker.set_topic_config("delete.retention.ms", retention);
+        for _ in 0..60 {
+            append(b"other", Some(b"1"));
+            world.run_for(Duration::from_secs(1));
+        }
+        let parts = vec![broker.read_from(0, 0)];
+        let read = broker.read_parts(Read { read_committed: false, max_bytes: 1 << 20, min_one_batch: true, parts });
+        let all = read[0].records.iter().flat_map(|bytes| wire::record::batches(bytes)).flatten();
+        let left = all.filter(|batch| batch.base_offset() < 2 && batch.record_count() > 0);
+        assert_eq!(Vec::from_iter(left.map(|batch| (batch.base_offset(), batch.delete_horizon_ms()))), expected);
+    }
+}
+
 /// Compaction removes the last records before an open transaction: the end of a segment, or whole segments.
 #[test]
 fn read_committed_consumer_reaches_the_last_stable_offset() {

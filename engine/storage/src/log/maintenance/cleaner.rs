@@ -654,6 +654,12 @@ impl<'a> CompactionPass<'a> {
         is_past_horizon && batch.last_offset() < self.settled.min((self.context.held_from)())
     }
 
+    /// Returns false if tombstones and markers stay for ever. A horizon would outlast a later change of the config, and
+    /// the records' timestamps, which are stored relative to it, would overflow in clients.
+    fn sets_horizons(&self) -> bool {
+        self.context.now_ms.checked_add(self.config.delete_retention_ms).is_some()
+    }
+
     async fn clean_marker(&mut self, batch: &BatchView<'_>) -> io::Result<CleanedBatch> {
         let is_full_pass = self.mapped_to.is_some();
         let (mut is_over, aborted) = self.transactions.end(batch);
@@ -682,7 +688,7 @@ impl<'a> CompactionPass<'a> {
         // Commit markers do not schedule a pass. The next full pass removes them.
         let schedules_pass = aborted.is_some();
         match batch.delete_horizon_ms() {
-            None if is_over && is_full_pass && self.is_mapped(batch) => {
+            None if is_over && is_full_pass && self.is_mapped(batch) && self.sets_horizons() => {
                 self.with_delete_horizon(batch, batch.bytes(), schedules_pass).await
             }
             horizon_ms => {
@@ -716,7 +722,7 @@ impl<'a> CompactionPass<'a> {
         let Some(kept) = self.skip_if_oversized(batch, kept)? else { return Ok(CleanedBatch::Whole) };
         let horizon_ms = batch.delete_horizon_ms();
         // Set the delete horizon, which schedules the removal of the batch's tombstones.
-        let needs_horizon = has_tombstone && is_mapped && horizon_ms.is_none();
+        let needs_horizon = has_tombstone && is_mapped && horizon_ms.is_none() && self.sets_horizons();
         match kept {
             Retained::Nothing => Ok(CleanedBatch::Nothing),
             Retained::Whole if needs_horizon => self.with_delete_horizon(batch, batch.bytes(), true).await,

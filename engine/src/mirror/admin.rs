@@ -243,6 +243,7 @@ impl Call<'_> {
             conflicting_topics: conflicts().take(MAX_LISTED).cloned().collect(),
             problems: trial.problems,
             some_range_grants: trial.some_range_grants,
+            some_tiered_topics: trial.some_tiered_topics,
         };
         if !is_dry_run {
             let now_ms = self.mirroring.io().wall_clock_ms();

@@ -137,6 +137,9 @@ pub struct Created {
     /// Descriptions of some of the ACLs to copy that allow access from an address range. The source may ignore them.
     #[serde(default)]
     pub some_range_grants: Vec<String>,
+    /// The names of some of the matching topics that the source uploads to an object store.
+    #[serde(default)]
+    pub some_tiered_topics: Vec<String>,
 }
 
 /// The result for one topic of a resync or an attach.

@@ -17,7 +17,7 @@ use sha2::{Digest, Sha256};
 use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use wire::protocol::{ApiKey, ErrorCode, Uuid};
 use wire::record::control::parse_marker;
-use wire::record::{CompressionError, Scratch, batches, crc};
+use wire::record::{BatchView, CompressionError, Scratch, batches, crc};
 
 use super::api::{DigestRequest, Digests};
 use super::fetch_size::MIN_FETCH_BYTES;
@@ -86,7 +86,8 @@ pub(super) async fn read(
         let mut pause = RETRY_DELAY;
         let (part, frame, charge) = match &mut remote {
             Some(connection) => {
-                let (part, throttle, frame) = read_source(connection, request, offset, rate.read_bytes()).await?;
+                let (part, throttle, frame) =
+                    read_source(connection, request, request.of_records, offset, rate.read_bytes()).await?;
                 pause = throttle.clamp(RETRY_DELAY, MAX_STALLED_DURATION);
                 (part, Some(frame), None)
             }
@@ -98,6 +99,7 @@ pub(super) async fn read(
         // The decompressor's window is at most as large as its output.
         let work = request.of_records.then(|| mirroring.memory.for_work(2 * max_plain_bytes)).transpose();
         let has_part = part.is_some();
+        let is_empty = part.as_ref().is_some_and(|part| part.records.iter().all(Bytes::is_empty));
         let mut stall = work.as_ref().err().map(|error| anyhow!("{error}"));
         if let Some(part) = part.filter(|_| stall.is_none()) {
             digests.start = part.start;
@@ -117,6 +119,9 @@ pub(super) async fn read(
         }
         let fetched_bytes = frame.map_or(0, |frame| frame.bytes.len());
         drop((work, charge));
+        if let Some(connection) = remote.as_mut().filter(|_| request.of_records && is_empty && offset < digests.end) {
+            digests.next_offset = find_gap_end(connection, request, offset).await?.min(digests.end);
+        }
         or(rate.acquire(io, fetched_bytes), io.sleep(MAX_STALLED_DURATION)).await;
         let elapsed = io.now().since(began);
         let is_full = digests.batches.len() + digests.records.len() >= MAX_DIGESTS;
@@ -155,10 +160,20 @@ async fn connect_to_leader(source: &Source, request: &DigestRequest, source_id: 
     source.connect(leader.context("the partition has no leader on the source")?).await
 }
 
+/// Returns the offset up to which a later batch proves that the source has no records from `offset` on (M4). That batch
+/// may belong to an open transaction, so that a `read_committed` fetch does not return it.
+async fn find_gap_end(connection: &mut SourceConnection, request: &DigestRequest, offset: i64) -> Result<i64> {
+    let (part, _, _frame) = read_source(connection, request, false, offset, MIN_FETCH_BYTES).await?;
+    let records = part.as_ref().and_then(|part| part.records.first());
+    let first = records.and_then(|records| BatchView::parse(records).ok());
+    Ok(first.map_or(offset, |batch| batch.base_offset().max(offset)))
+}
+
 /// Also returns the source's throttle time. A throttled response can have no part.
 async fn read_source(
     connection: &mut SourceConnection,
     request: &DigestRequest,
+    read_committed: bool,
     offset: i64,
     max_bytes: usize,
 ) -> Result<(Option<Part>, Duration, Frame)> {
@@ -171,7 +186,7 @@ async fn read_source(
     let topic = FetchTopic { topic: request.topic.as_str().into(), partitions: vec![partition], ..Default::default() };
     let fetch = FetchRequest {
         max_bytes: max_bytes as i32,
-        isolation_level: request.of_records.into(),
+        isolation_level: read_committed.into(),
         topics: vec![topic],
         ..Default::default()
     };
@@ -185,7 +200,7 @@ async fn read_source(
         let aborted = it.aborted_transactions.iter().flatten().map(|it| (it.producer_id, it.first_offset));
         let part = Part {
             start: it.log_start_offset,
-            end: if request.of_records { it.last_stable_offset } else { it.high_watermark },
+            end: if read_committed { it.last_stable_offset } else { it.high_watermark },
             aborted: aborted.collect(),
             records: it.records.iter().flat_map(|it| it.slices()).map(|bytes| frame.bytes.slice_ref(bytes)).collect(),
         };

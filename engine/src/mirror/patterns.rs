@@ -8,6 +8,8 @@ use super::Mirroring;
 
 /// The longest pattern, in bytes.
 const MAX_PATTERN_BYTES: usize = 32 << 10;
+/// The names of Redpanda's internal topics begin with this word and a dot. Metadata does not mark them as internal.
+const REDPANDA_PREFIX: &str = "_redpanda";
 
 pub(super) struct Patterns {
     pub topics: TopicPatterns,
@@ -20,12 +22,15 @@ pub(super) struct Patterns {
 pub(super) struct TopicPatterns {
     included: Pattern,
     excluded: Option<Pattern>,
+    /// True if `--topics` spells out [`REDPANDA_PREFIX`]. A wildcard alone selects no such topic.
+    names_internal_topics: bool,
 }
 
 impl TopicPatterns {
     /// Returns true if the operator wants the topic `name` to be copied.
     pub(super) fn selects(&mut self, name: &str) -> bool {
-        self.included.is_match(name) == Ok(true) && !self.excludes(name)
+        let is_internal = name.strip_prefix(REDPANDA_PREFIX).is_some_and(|rest| rest.starts_with('.'));
+        (!is_internal || self.names_internal_topics) && self.included.is_match(name) == Ok(true) && !self.excludes(name)
     }
 
     /// Returns true if the operator has deselected the topic `name`, so that no group offsets depend on it (M14). A
@@ -59,7 +64,13 @@ impl Patterns {
         let mut memory = mirroring.memory.empty_loan();
         memory.force_resize([&included].into_iter().chain(&excluded).chain(&groups).map(Pattern::memory_bytes).sum());
         let texts = (settings.topics.clone(), excluded_topics.to_owned(), settings.groups.clone());
-        Ok(Patterns { topics: TopicPatterns { included, excluded }, groups, texts, _memory: memory })
+        let names_internal_topics = settings.topics.contains(REDPANDA_PREFIX);
+        Ok(Patterns {
+            topics: TopicPatterns { included, excluded, names_internal_topics },
+            groups,
+            texts,
+            _memory: memory,
+        })
     }
 
     /// Returns true if [`Patterns::compile`] has had these arguments.

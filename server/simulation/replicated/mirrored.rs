@@ -6,6 +6,8 @@ mod faults;
 pub(crate) mod hostile;
 mod obstacles;
 mod pair;
+mod redpanda;
+mod relay;
 pub(crate) mod scenarios;
 
 use std::sync::Arc;

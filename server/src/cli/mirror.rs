@@ -286,8 +286,16 @@ fn create(client: &ClientArgs, args: CreateArgs) -> Outcome {
         return Err(format!("The mirror {name} exists. Change it with `corelog mirror alter`").into());
     }
     let found = admin.create_mirror(&name, &settings, &excluded, dry_run)?;
-    let Created { source_cluster_id, topics, partitions, conflicts, conflicting_topics, problems, some_range_grants } =
-        &found;
+    let Created {
+        source_cluster_id,
+        topics,
+        partitions,
+        conflicts,
+        conflicting_topics,
+        problems,
+        some_range_grants,
+        some_tiered_topics,
+    } = &found;
     if dry_run && *source_cluster_id == admin.cluster()?.cluster_id {
         let remedy = format!("Check bootstrap.servers in {name}.properties");
         return Err(format!("The source has the id of this cluster, {source_cluster_id}. {remedy}").into());
@@ -312,6 +320,14 @@ fn create(client: &ClientArgs, args: CreateArgs) -> Outcome {
             "Warning: ACLs for address ranges allow access here, even if the source ignores them, as Kafka before 4.4 \
              and corelog.version 1 do. Delete them on the source unless you want that: {}.",
             some_range_grants.join("; ")
+        ));
+    }
+    if !some_tiered_topics.is_empty() {
+        note(&format!(
+            "Warning: the source has tiered topics, such as {}. The mirror copies their whole history, which can be \
+             far larger than the source's disks. Provide the space, or set remote.storage.enable=true on the copies. \
+             Compacted topics cannot be tiered here.",
+            some_of(some_tiered_topics, 0)
         ));
     }
     problems.iter().for_each(|problem| note(&format!("Problem: {}", with_period(problem))));

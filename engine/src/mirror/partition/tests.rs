@@ -441,6 +441,15 @@ fn compaction_stops_a_partition_that_has_been_behind_for_too_long() {
 }
 
 #[test]
+fn a_gap_never_stops_the_copy_of_a_log_that_keeps_its_tombstones() {
+    let position = Position { complete_ms: 0, ..current_position() };
+    let behind = local(MirroredLog { delete_retention_ms: Some(i64::MAX), ..log_to(10) }, &position);
+    let records = batch(11..13);
+    assert_eq!(copying().plan(&behind, &response(0, 100, &records)), Ok(append(11, 0..records.len())));
+    assert_eq!(copying().refreshed_position(&behind), None);
+}
+
+#[test]
 fn the_first_copy_of_a_compacted_log_must_come_from_one_leader() {
     let mut copy = copying();
     let empty = MirroredLog { delete_retention_ms: Some(RETENTION_MS), ..log_to(0) };

@@ -26,6 +26,10 @@ use crate::mirror::source::{SourceMetadata, describe};
 
 /// How long the source must stay unchanged. Its brokers learn of a fence at different times.
 const QUIET_TIME: Duration = Duration::from_secs(10);
+/// The remedy for a log that ends with a gap (M4), and the most missing offsets for which it is given.
+const GAP_HINT: &str = "; if this lasts, its log ends with offsets that Fetch does not return, so end the open \
+                        transactions there, or write one more record to that partition";
+const MAX_HINTED_GAP: i64 = 16;
 
 /// A state in which the mirror has everything.
 #[derive(PartialEq, Eq)]
@@ -178,8 +182,20 @@ async fn inspect(
         let high_watermark = offset_of(&high_watermarks, lookup)?;
         // A source that is itself a copy reports no log end.
         let end = Some(offset_of(&log_ends, lookup)?.1).filter(|end| *end < i64::MAX).unwrap_or(-1).max(high_watermark);
-        ensure!(local.committed_end >= end, "the source has records of {} that are not copied yet", name());
-        ensure!(offset_of(&stable_ends, lookup)? >= end, "{} has an open transaction on the source", name());
+        // The start of an open transaction may be an offset that cannot be copied yet (M4).
+        let stable_end = offset_of(&stable_ends, lookup)?;
+        let missing = end.saturating_sub(local.committed_end);
+        ensure!(
+            stable_end >= end || local.committed_end < stable_end,
+            "{} has an open transaction on the source",
+            name()
+        );
+        ensure!(
+            missing <= 0,
+            "the source has records of {} that are not copied yet{}",
+            name(),
+            if missing <= MAX_HINTED_GAP { GAP_HINT } else { "" }
+        );
         let is_checked = local.checked_epoch == Some(lookup.leader.1) && local.end == end;
         ensure!(is_checked, "{} has not been compared with its new leader on the source yet", name());
         ensure!(

@@ -1,5 +1,7 @@
 //! Tries each step of a round without changing anything, for a mirror that is about to be created.
 
+use std::time::Duration;
+
 use super::acls::{self, SourceAcls};
 use super::brokers::SourceBrokers;
 use super::offsets::GroupReader;
@@ -9,14 +11,18 @@ use crate::mirror::api::{MAX_LISTED, MirrorSettings};
 use crate::mirror::patterns::Patterns;
 use crate::mirror::source::{Source, SourceMetadata, describe};
 
+/// The time after which the configs of further topics are not read, because the operator's request waits.
+const MAX_CONFIGS_TIME: Duration = Duration::from_secs(3);
+
 /// See the fields of [`Created`](crate::mirror::api::Created).
 #[derive(Default)]
 pub(in crate::mirror) struct Trial {
     pub problems: Vec<String>,
     pub some_range_grants: Vec<String>,
+    pub some_tiered_topics: Vec<String>,
 }
 
-/// Tries each step. It reads the configs of only the first topics.
+/// Tries each step.
 pub(in crate::mirror) async fn run(
     mirroring: &Mirroring,
     source: Source,
@@ -28,12 +34,25 @@ pub(in crate::mirror) async fn run(
     if let Err(error) = brokers.refresh().await {
         return Trial { problems: vec![describe(&error)], ..Trial::default() };
     }
-    let mut problems = Vec::new();
-    let names = Vec::from_iter(metadata.topics.keys().take(MAX_TOPICS_PER_REQUEST).map(String::as_str));
-    problems.extend(match read_configs(mirroring, &mut brokers, &names).await {
-        Ok(all) => names.iter().zip(all).find_map(|(name, it)| Some(format!("topic {name}: {}", describe(&it.err()?)))),
-        Err(error) => Some(describe(&error)),
-    });
+    let mut problems: Vec<String> = Vec::new();
+    let mut some_tiered_topics: Vec<String> = Vec::new();
+    let deadline = mirroring.io().now() + MAX_CONFIGS_TIME;
+    for names in Vec::from_iter(metadata.topics.keys().map(String::as_str)).chunks(MAX_TOPICS_PER_REQUEST) {
+        let read = read_configs(mirroring, &mut brokers, names).await;
+        for (name, configs) in names.iter().zip(read.iter().flatten()) {
+            match configs {
+                Ok(it) if it.is_tiered && some_tiered_topics.len() < MAX_LISTED => {
+                    some_tiered_topics.push((*name).to_owned());
+                }
+                Err(error) if problems.is_empty() => problems.push(format!("topic {name}: {}", describe(error))),
+                _ => {}
+            }
+        }
+        problems.extend(read.as_ref().err().map(describe));
+        if read.is_err() || mirroring.io().now() >= deadline {
+            break;
+        }
+    }
     if let Some(groups) = &mut patterns.groups {
         let mut reader = GroupReader::default();
         let read = reader.read(mirroring, &mut brokers, groups, &mut |_| false).await;
@@ -50,5 +69,5 @@ pub(in crate::mirror) async fn run(
         };
         problems.extend(read.await.err().as_ref().map(describe));
     }
-    Trial { problems, some_range_grants }
+    Trial { problems, some_range_grants, some_tiered_topics }
 }

@@ -2,6 +2,7 @@
 //!
 //! 1. An application copies [`TOPIC`] into [`OUTPUT`] on the source, while ACLs and configs change. The standby
 //!    crashes. It may have a topic of its own under `--max-disk`, a narrow link, and an ACL that it cannot copy.
+//!    The source may have offsets that Fetch never returns.
 //! 2. The source is restored from a backup, returns on empty disks, or is cut off while it gets further records.
 //! 3. The standby fails over, possibly on full disks.
 //! 4. If the source has kept its history, it follows the standby, and is promoted again.
@@ -109,6 +110,7 @@ impl Run {
             mirror.start();
         }
         mirror.create_mirror(with_acls());
+        self.add_gaps();
         self.process(1);
         self.pair.mirror.sync();
     }
@@ -123,9 +125,18 @@ impl Run {
         self.records += 2 * count as u64;
     }
 
+    /// M4: the logs end with gaps until the application continues.
+    fn add_gaps(&mut self) {
+        if self.pair.source.relay.get().is_some() && !self.rng.one_in(3) {
+            self.count("gaps in the source");
+            [TOPIC, OUTPUT].into_iter().for_each(|topic| self.pair.source.add_gap(topic));
+        }
+    }
+
     fn disturb(&mut self, must_crash: bool) {
         let count = self.rng.between(1, 4) as usize;
         self.process(count);
+        self.add_gaps();
         let Pair { source, mirror, world } = &self.pair;
         let user = format!("User:{}", self.rng.below(3));
         match if must_crash { 7 } else { self.rng.below(8) } {

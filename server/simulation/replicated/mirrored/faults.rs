@@ -5,12 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use engine::mirror::api::{Action, MirrorSettings, TopicOutcome};
 use engine::node::{ChosenClusterId, MaxDisk};
 use engine_metadata::metadata::acls::{AclBinding, Permission};
-use engine_runtime::io::sim::CrashKind;
+use engine_runtime::io::sim::{CrashKind, NodeId};
 use wire::protocol::ErrorCode;
 use wire::protocol::messages::create_acls::{AclCreation, CreateAclsRequest, CreateAclsResponse};
 use wire::protocol::messages::delete_acls::{DeleteAclsFilter, DeleteAclsRequest, DeleteAclsResponse};
 
 use super::pair::{Pair, Side, TOPIC, require};
+use super::relay::{Relay, Tampering};
 use super::{MIRROR, newest_image, settings};
 use crate::clients::error;
 use crate::replicated::ms;
@@ -166,9 +167,13 @@ impl Side {
 }
 
 impl Pair {
-    /// Starts two clusters with authorizers. The source is a single node. One seed in four has network cores.
+    /// Starts two clusters with authorizers. The source is a single node. One seed in four has network cores, and
+    /// one in three has a source that can have gaps.
     pub(super) fn with_authorizers(seed: u64, mirror_brokers: usize) -> Pair {
         let pair = Pair::stopped(seed, 1, mirror_brokers);
+        if seed % 3 == 2 {
+            Relay::insert(&pair, seed, Tampering::Gaps);
+        }
         for side in [&pair.source, &pair.mirror] {
             for broker in side.cluster.brokers() {
                 *broker.network_cores.borrow_mut() = Box::new(move || usize::from(seed % 4 == 3));
@@ -179,17 +184,21 @@ impl Pair {
         pair
     }
 
+    fn source_node(&self) -> NodeId {
+        self.source.relay.get().unwrap_or(self.source.cluster.broker)
+    }
+
     /// Limits the link from the source to each node of the mirror.
     pub(super) fn narrow_link(&self, bytes_per_second: u64) {
         for broker in self.mirror.cluster.brokers() {
-            self.world.limit_bandwidth(self.source.cluster.broker, broker.broker, bytes_per_second);
+            self.world.limit_bandwidth(self.source_node(), broker.broker, bytes_per_second);
         }
     }
 
     /// Blocks that link until the world is healed.
     pub(super) fn cut_link(&self) {
         for broker in self.mirror.cluster.brokers() {
-            self.world.block_link(self.source.cluster.broker, broker.broker);
+            self.world.block_link(self.source_node(), broker.broker);
         }
     }
 }

@@ -1,5 +1,6 @@
 //! Two clusters without random faults, and a blocking client for each.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::rc::Rc;
@@ -9,7 +10,7 @@ use engine::mirror::api::{Action, MirrorSettings, MirrorStatus};
 use engine::node::BypassPolicy;
 use engine_metadata::metadata::mirrors::{Cut, StopReason};
 use engine_runtime::io::Class;
-use engine_runtime::io::sim::{CrashKind, Faults, World};
+use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
 use engine_storage::shard::message::PartitionId;
 use testkit::TestRng;
 use wire::protocol::messages::alter_partition_reassignments::{
@@ -57,6 +58,15 @@ const TRANSACTIONAL_ID: &str = "checkout";
 /// A producer id and its epoch.
 pub(super) type Producer = (i64, i16);
 
+/// The key of a record that stands for an offset which Fetch never returns.
+pub(super) const HIDDEN_KEY: &str = "start of a transaction";
+
+/// Returns true if the first record of `batch` has [`HIDDEN_KEY`].
+pub(super) fn is_hidden(batch: &[u8]) -> bool {
+    const MAX_KEY_POSITION: usize = 80;
+    batch.windows(HIDDEN_KEY.len()).take(MAX_KEY_POSITION).any(|bytes| bytes == HIDDEN_KEY.as_bytes())
+}
+
 pub(super) fn require(condition: bool) -> Result<(), ConnectionLost> {
     condition.then_some(()).ok_or(ConnectionLost)
 }
@@ -92,6 +102,8 @@ pub(super) struct ReadLog {
 /// One cluster and its client.
 pub(super) struct Side {
     pub cluster: Cluster,
+    /// The node through which a mirror reaches this cluster, if it does not connect to the brokers.
+    pub relay: Cell<Option<NodeId>>,
 }
 
 impl Side {
@@ -106,7 +118,7 @@ impl Side {
         if brokers > 1 {
             cluster.form_cluster(3);
         }
-        Side { cluster }
+        Side { cluster, relay: Cell::new(None) }
     }
 
     /// Starts the brokers that do not run.
@@ -254,6 +266,11 @@ impl Side {
         self.produce_to(TOPIC, count, 10);
     }
 
+    /// Takes one offset that a relay with gaps hides.
+    pub(super) fn add_gap(&self, topic: &'static str) {
+        self.send(topic, self.batch((-1, -1), HIDDEN_KEY, Some(0)), false).expect("the topic is writable");
+    }
+
     pub(super) fn init_producer(&self, is_transactional: bool) -> Producer {
         self.retry("a producer id", async move |router| {
             let broker = if is_transactional { router.coordinator(1, TRANSACTIONAL_ID).await? } else { 1 };
@@ -385,7 +402,8 @@ impl Side {
             for batch in batches(&bytes).map(|batch| batch.expect("the batch is complete")) {
                 assert!(batch.crc_ok(), "the batch at offset {} is corrupt", batch.base_offset());
                 next = batch.last_offset() + 1;
-                log.batches.extend((batch.record_count() > 0).then(|| (batch.last_offset(), batch.crc())));
+                let is_gap = self.relay.get().is_some() && is_hidden(batch.bytes());
+                log.batches.extend((batch.record_count() > 0 && !is_gap).then(|| (batch.last_offset(), batch.crc())));
             }
         }
         log.aborted.dedup();

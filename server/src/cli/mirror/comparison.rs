@@ -136,6 +136,10 @@ impl Comparison {
         if self.readers.iter().all(|reader| reader.first_end.is_some()) {
             self.first_difference = self.compare_batches();
         }
+        // A log can end with offsets that no read passes. Records beyond the common end only excuse differences.
+        if offset >= self.end && digests.next_offset <= offset && self.first_different_key().is_none() {
+            self.readers[side as usize].last_end = offset;
+        }
     }
 
     /// Removes the batches that both sides have. Returns the offset of the first batch that only one side has.
@@ -166,8 +170,8 @@ impl Comparison {
         self.deleted_from_copy = Some(deleted).filter(|deleted| has_records && !deleted.is_empty());
     }
 
-    /// Returns the result, once [`Comparison::next_read`] has returned `None`.
-    pub(super) fn finish(self) -> Verdict {
+    /// Returns the lowest offset at which the latest records of a key differ, as far as the sides have been read.
+    fn first_different_key(&self) -> Option<i64> {
         let compared = self.start().min(self.end)..self.end;
         let difference = |sides: &[Option<Latest>; 2]| {
             if sides.iter().flatten().any(|latest| latest.offset >= compared.end) {
@@ -178,7 +182,13 @@ impl Comparison {
             // The later record is the one that the other side is missing.
             present.iter().flatten().map(|latest| latest.offset).max().filter(|_| copy != source)
         };
-        let first_difference = self.first_difference.or(self.keys.values().filter_map(difference).min());
+        self.keys.values().filter_map(difference).min()
+    }
+
+    /// Returns the result, once [`Comparison::next_read`] has returned `None`.
+    pub(super) fn finish(self) -> Verdict {
+        let compared = self.start().min(self.end)..self.end;
+        let first_difference = self.first_difference.or(self.first_different_key());
         let source_end = self.reader(Side::Source).first_end.unwrap_or(0);
         Verdict {
             first_difference,
@@ -298,6 +308,19 @@ mod tests {
         let compacted = Log::new(5, &[(2, 1, Some(2)), (4, 3, Some(1))]);
         assert_eq!(compare(true, whole.clone(), compacted.clone()), equal(0..5, 0));
         assert_eq!(compare(true, compacted, whole), equal(0..5, 0));
+    }
+
+    #[test]
+    fn unreadable_offsets_beyond_the_common_end_matter_only_after_a_difference() {
+        for (value, next_read) in [(1, None), (2, Some((Side::Source, 1)))] {
+            let mut comparison = Comparison::new(true, None);
+            let empty = Digests { end: 2, next_offset: 1, ..Digests::default() };
+            comparison.add(Log::of(0..1).read(0, 1, true));
+            comparison.add(Digests { records: vec![(0, 0, Some(value))], ..empty.clone() });
+            assert_eq!(comparison.next_read(), Some((Side::Source, 1)));
+            comparison.add(empty);
+            assert_eq!(comparison.next_read(), next_read);
+        }
     }
 
     #[test]

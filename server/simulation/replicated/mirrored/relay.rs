@@ -1,0 +1,224 @@
+//! A relay in front of a single-node source, which makes it a hostile source or one of another vendor.
+
+use std::cell::{Cell, RefCell};
+use std::net::SocketAddr;
+use std::rc::Rc;
+
+use bytes::{Bytes, BytesMut};
+use engine_runtime::io::{Class, Io, Stream};
+use testkit::TestRng;
+use wire::protocol::messages::fetch::{FetchRequest, FetchResponse};
+use wire::protocol::messages::list_groups::{ListGroupsRequest, ListGroupsResponse, ListedGroup};
+use wire::protocol::{
+    ApiKey, Decoder, Message, Records, RequestHeader, ResponseHeader, next_frame, request_frame, response_frame,
+};
+use wire::record::batches;
+
+use super::pair::{Pair, TOPIC, is_hidden};
+use super::{redpanda, settings};
+use crate::cluster::PORT;
+use crate::replicated::ms;
+
+/// How the relay changes responses.
+#[derive(Clone)]
+pub(super) enum Tampering {
+    None,
+    /// Changes the batches of each partition in a Fetch response.
+    Batches(fn(&mut Vec<Vec<u8>>)),
+    /// Announces a Fetch response of this size, and sends zeros slowly and without an end.
+    Endless(u32),
+    /// Overwrites a few bytes in one of this many responses of any API.
+    Noise(u64),
+    /// Lists a group whose id only Kafka accepts.
+    LongGroupId,
+    /// Holds OffsetForLeaderEpoch requests back until the tampering changes.
+    HeldEpochCheck,
+    /// Never returns the batches that [`is_hidden`] recognizes.
+    Gaps,
+    /// Has those gaps, and Redpanda's API versions and topic configs. The given configs replace its defaults.
+    Redpanda(redpanda::Configs),
+}
+
+async fn read_frame(stream: &Stream, buffer: &mut BytesMut) -> Option<Bytes> {
+    loop {
+        if let Some(frame) = next_frame(buffer, 64 << 20).expect("the frame size is within the limit") {
+            return Some(frame);
+        }
+        buffer.reserve(16 << 10);
+        let (result, filled) = stream.read(std::mem::take(buffer)).await;
+        *buffer = filled;
+        result.ok().filter(|bytes| *bytes > 0)?;
+    }
+}
+
+fn framed(body: &[u8]) -> Vec<Bytes> {
+    vec![[&(body.len() as u32).to_be_bytes(), body].concat().into()]
+}
+
+/// Returns a decoder for the body of the response to `request`.
+pub(super) fn body_of<'a>(frame: &'a [u8], request: &RequestHeader<'_>) -> Decoder<'a> {
+    let mut decoder = Decoder::new(frame);
+    ResponseHeader::decode(&mut decoder, request.api_key, request.api_version).expect("the header decodes");
+    decoder
+}
+
+fn change_batches(frame: &[u8], request: &RequestHeader<'_>, change: fn(&mut Vec<Vec<u8>>)) -> Vec<Bytes> {
+    let mut decoder = body_of(frame, request);
+    let mut response = FetchResponse::decode(&mut decoder, request.api_version).expect("the response decodes");
+    for partition in response.responses.iter_mut().flat_map(|topic| &mut topic.partitions) {
+        let bytes = partition.records.iter().flat_map(Records::slices).collect::<Vec<_>>().concat();
+        let mut rest = &bytes[..];
+        let sizes = batches(&bytes).map(|batch| batch.expect("the batch is complete").total_size());
+        let mut all = Vec::from_iter(sizes.map(|size| rest.split_off(..size).expect("the batch is there").to_vec()));
+        if !all.is_empty() {
+            change(&mut all);
+            partition.records = Some(Records::Chunks(vec![all.concat().into()]));
+        }
+    }
+    response_frame::<FetchRequest<'_>>(request.api_version, request.correlation_id, &response).expect("it encodes")
+}
+
+pub(super) struct Relay {
+    io: Io,
+    address: SocketAddr,
+    upstream: SocketAddr,
+    pub tampering: RefCell<Tampering>,
+    pub has_held_request: Cell<bool>,
+    /// True while a source with gaps returns no records at all, as a broker does that is short of memory.
+    pub withholds_records: Cell<bool>,
+    rng: RefCell<TestRng>,
+}
+
+impl Relay {
+    /// Puts a relay in front of the source of a pair that has not started.
+    pub(super) fn insert(pair: &Pair, seed: u64, tampering: Tampering) -> Rc<Relay> {
+        let node = pair.world.add_node();
+        let relay = Rc::new(Relay {
+            io: pair.world.io(node, 0),
+            address: SocketAddr::new(pair.world.address(node), PORT),
+            upstream: pair.source.cluster.address,
+            tampering: RefCell::new(tampering),
+            withholds_records: Cell::new(false),
+            has_held_request: Cell::new(false),
+            rng: RefCell::new(TestRng::new(seed, 0)),
+        });
+        relay.io.spawn(Class::Foreground, relay.clone().accept());
+        pair.mirror.cluster.set_mirror_source(vec![relay.address]);
+        pair.source.relay.set(Some(node));
+        relay
+    }
+
+    /// Starts a single-node source behind a relay, and a mirror of its ten records.
+    pub(super) fn start(seed: u64) -> (Pair, Rc<Relay>) {
+        let pair = Pair::stopped(seed, 1, 1);
+        let relay = Relay::insert(&pair, seed, Tampering::None);
+        pair.source.start();
+        pair.mirror.start();
+        pair.source.create_topic(TOPIC, &[1], &[]);
+        pair.source.produce(10);
+        pair.source.commit_offset(3);
+        pair.mirror.create_mirror(settings(".*"));
+        pair.assert_equal(TOPIC);
+        (pair, relay)
+    }
+
+    async fn accept(self: Rc<Relay>) {
+        let listener = self.io.listen(self.address).await.expect("the port is free");
+        while let Ok((stream, _)) = listener.accept().await {
+            let relay = self.clone();
+            self.io.spawn(Class::Foreground, async move {
+                relay.serve(stream).await;
+            });
+        }
+    }
+
+    /// Serves a Fetch without a session. It reads on in each partition that has returned only hidden batches.
+    async fn fetch_across_gaps(&self, broker: &Stream, buffer: &mut BytesMut, frame: &[u8]) -> Option<Vec<Bytes>> {
+        let mut decoder = Decoder::new(frame);
+        let header = RequestHeader::decode(&mut decoder).expect("the header decodes");
+        let version = header.api_version;
+        let request = FetchRequest::decode(&mut decoder, version).expect("the request decodes");
+        let mut request = FetchRequest { session_id: 0, session_epoch: -1, ..request };
+        loop {
+            let sent = request_frame(version, header.correlation_id, header.client_id.as_deref(), &request);
+            broker.write(sent.expect("the request encodes")).await.ok()?;
+            let body = read_frame(broker, buffer).await?;
+            if self.withholds_records.get() {
+                self.io.sleep(ms(500)).await;
+                return Some(change_batches(&body, &header, Vec::clear));
+            }
+            let response = FetchResponse::decode(&mut body_of(&body, &header), version).expect("the response decodes");
+            let asked = request.topics.iter_mut().flat_map(|topic| &mut topic.partitions);
+            let mut is_complete = true;
+            for (asked, found) in asked.zip(response.responses.iter().flat_map(|topic| &topic.partitions)) {
+                let all = Vec::from_iter(found.records.iter().flat_map(Records::slices).flat_map(batches).flatten());
+                if let Some(last) = all.last().filter(|_| all.iter().all(|batch| is_hidden(batch.bytes()))) {
+                    asked.fetch_offset = last.last_offset() + 1;
+                    is_complete = false;
+                }
+            }
+            if is_complete {
+                return Some(change_batches(&body, &header, |all| all.retain(|batch| !is_hidden(batch))));
+            }
+        }
+    }
+
+    async fn serve(&self, client: Stream) -> Option<()> {
+        let broker = self.io.connect(self.upstream).await.ok()?;
+        let mut requests = BytesMut::new();
+        let mut responses = BytesMut::new();
+        let [real, own] = [self.upstream, self.address].map(|address| address.ip().to_string().into_bytes());
+        loop {
+            let request = read_frame(&client, &mut requests).await?;
+            let header = RequestHeader::decode(&mut Decoder::new(&request)).expect("the header decodes");
+            while header.api_key == ApiKey::OffsetForLeaderEpoch
+                && matches!(*self.tampering.borrow(), Tampering::HeldEpochCheck)
+            {
+                self.has_held_request.set(true);
+                self.io.sleep(ms(10)).await;
+            }
+            let has_gaps = matches!(*self.tampering.borrow(), Tampering::Gaps | Tampering::Redpanda(_));
+            if has_gaps && header.api_key == ApiKey::Fetch {
+                client.write(self.fetch_across_gaps(&broker, &mut responses, &request).await?).await.ok()?;
+                continue;
+            }
+            broker.write(framed(&request)).await.ok()?;
+            let mut body = read_frame(&broker, &mut responses).await?.to_vec();
+            while let Some(at) = body.windows(real.len()).position(|bytes| bytes == real) {
+                body[at..at + real.len()].copy_from_slice(&own);
+            }
+            let tampering = self.tampering.borrow().clone();
+            let response = match (tampering, header.api_key) {
+                (Tampering::Batches(change), ApiKey::Fetch) => change_batches(&body, &header, change),
+                (Tampering::Endless(size), ApiKey::Fetch) => {
+                    client.write(vec![size.to_be_bytes().to_vec().into()]).await.ok()?;
+                    loop {
+                        client.write(vec![vec![0; 10].into()]).await.ok()?;
+                        self.io.sleep(ms(100)).await;
+                    }
+                }
+                (Tampering::LongGroupId, ApiKey::ListGroups) => {
+                    let groups = vec![ListedGroup { group_id: "g".repeat(2_049).into(), ..Default::default() }];
+                    let response = ListGroupsResponse { groups, ..Default::default() };
+                    response_frame::<ListGroupsRequest<'_>>(header.api_version, header.correlation_id, &response)
+                        .ok()?
+                }
+                (Tampering::Redpanda(configs), _) => {
+                    redpanda::rewrite(&body, &header, configs).unwrap_or_else(|| framed(&body))
+                }
+                (Tampering::Noise(rarity), _) => {
+                    let mut rng = self.rng.borrow_mut();
+                    for _ in 0..if rng.one_in(rarity) { rng.between(1, 3) } else { 0 } {
+                        let at = rng.below(body.len() as u64) as usize;
+                        let run = *rng.pick(&[1, 1, 1, 4, 8]);
+                        let byte = *rng.pick(&[0, 1, 2, 0x3f, 0x7f, 0x80, 0xff]);
+                        body[at..].iter_mut().take(run).for_each(|old| *old = byte);
+                    }
+                    framed(&body)
+                }
+                _ => framed(&body),
+            };
+            client.write(response).await.ok()?;
+        }
+    }
+}

@@ -36,13 +36,15 @@ function Totals({ overview }) {
   const usages = usagesOf(overview);
   const total = (field) => (usages.length > 0 ? format.sum(usages, (usage) => usage.rates[field]) : null);
   const records = (field) => usages.length > 0 && `${format.rate(total(field))} records/s`;
+  const internal = overview.internal_partitions;
+  const partitions = format.count(overview.counts.partitions - internal, 'partition');
   const upCount = overview.nodes.filter((node) => node.state === 'up').length;
   return html`
     <${Stats}>
       <${Stat} label="Nodes up" value=${`${upCount} of ${overview.nodes.length}`}
         detail=${overview.controller !== null && `Controller: node ${overview.controller}`} />
       <${Stat} label="Topics" value=${format.number(overview.topics)}
-        detail=${format.count(overview.counts.partitions, 'partition')} />
+        detail=${internal > 0 ? `${partitions}, plus ${format.number(internal)} internal` : partitions} />
       ${overview.may_describe_cluster && html`
         <${Stat} label="Produced" value=${format.byteRate(total('bytes_in_per_s'))}
           detail=${records('records_in_per_s')} />

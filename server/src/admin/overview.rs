@@ -32,7 +32,10 @@ pub(crate) struct Overview {
     pub has_authorizer: bool,
     /// The id of the active controller.
     pub controller: Option<i32>,
+    /// Without the internal topics and that of the schema registry.
     pub topics: usize,
+    /// The partitions of the topics that `topics` omits. `counts` includes them.
+    pub internal_partitions: usize,
     pub counts: PartitionCounts,
     /// Sorted by id.
     pub nodes: Vec<NodeOverview>,
@@ -144,6 +147,7 @@ impl AdminClient {
             has_authorizer: totals.has_authorizer,
             controller,
             topics: totals.topics,
+            internal_partitions: totals.internal_partitions,
             counts: totals.counts,
             nodes: nodes.collect(),
             warnings,

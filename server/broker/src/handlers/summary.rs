@@ -171,7 +171,10 @@ impl Summarizer<'_> {
             if !self.sees_topic(&topic.name) {
                 continue;
             }
-            totals.topics += usize::from(!is_internal(&topic.name));
+            match is_internal(&topic.name) || topic.name == engine::node::schema_log::TOPIC {
+                true => totals.internal_partitions += topic.partitions.len(),
+                false => totals.topics += 1,
+            }
             self.count(&image, topic, &mut totals.counts).await;
             for states in topic.partitions.chunks(PARTITIONS_PER_STEP) {
                 self.yield_budget.spend(states.len() / PARTITIONS_PER_COST).await;

@@ -87,9 +87,12 @@ impl PartitionCounts {
 /// The counts of the topics and partitions that the client may describe.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Totals {
-    /// The number of topics.
+    /// The number of topics, without the internal topics and that of the schema registry.
     pub topics: usize,
-    /// The partitions of those topics.
+    /// The partitions of the topics that `topics` omits.
+    #[serde(default)]
+    pub internal_partitions: usize,
+    /// The partitions of all topics.
     pub counts: PartitionCounts,
     /// By broker id.
     pub nodes: BTreeMap<i32, NodeTotals>,

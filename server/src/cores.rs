@@ -56,9 +56,15 @@ impl CorePlan {
         let mut shards = wanted.unwrap_or(inherited).to_vec();
         let cpus: BTreeSet<usize> = shards.iter().copied().chain(metadata).collect();
         if let Some(cpu) = cpus.iter().find(|cpu| !permitted.contains_key(cpu)) {
+            let hint = match wanted {
+                Some([only]) if only == cpu && *cpu > 0 => {
+                    format!(" --cores takes a list of CPUs, not a count; for {cpu} shards, use --shards {cpu}.")
+                }
+                _ => String::new(),
+            };
             return Err(format!(
                 "CPU {cpu} is offline or outside the cpuset of this process. Choose from CPUs {} with --cores and \
-                 --metadata-cores, or widen the cpuset.",
+                 --metadata-cores, or widen the cpuset.{hint}",
                 CoreList(&permitted.keys().copied().collect::<Vec<_>>())
             ));
         }

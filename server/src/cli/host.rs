@@ -22,6 +22,9 @@ pub struct DoctorArgs {
     /// 512MiB. This slows a running broker for some seconds
     #[arg(long)]
     disk: bool,
+    /// Print the result as JSON
+    #[arg(long)]
+    json: bool,
     #[command(flatten)]
     node: NodeArgs,
 }
@@ -74,13 +77,21 @@ fn print(line: &str) {
 pub fn doctor(args: DoctorArgs) -> Result<ExitCode, String> {
     let (host, settings) = (Host::current(), args.node.serve.read_without_waiting()?);
     let mut findings = probes::examine(&host, &settings, &args.node.nic)?;
-    findings.iter().for_each(print_finding);
+    let show = |finding: &Finding| {
+        if !args.json {
+            print_finding(finding);
+        }
+    };
+    findings.iter().for_each(show);
     if args.disk {
-        findings.extend(probes::measure_disks(&host, &settings).inspect(print_finding));
+        findings.extend(probes::measure_disks(&host, &settings).inspect(show));
     }
     let [passed, warned, failed, skipped] = [Verdict::Pass, Verdict::Warn, Verdict::Fail, Verdict::Skip]
         .map(|verdict| findings.iter().filter(|finding| finding.verdict == verdict).count());
-    print(&format!("\n{passed} passed, {warned} warned, {failed} failed, {skipped} skipped"));
+    print(&match args.json {
+        true => super::output::json(&serde_json::json!({ "ok": failed == 0, "findings": findings })),
+        false => format!("\n{passed} passed, {warned} warned, {failed} failed, {skipped} skipped"),
+    });
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 

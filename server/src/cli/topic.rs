@@ -27,7 +27,7 @@ pub enum TopicCommand {
         #[arg(long)]
         internal: bool,
     },
-    /// Create a topic
+    /// Create topics
     Create(CreateArgs),
     /// Show a topic's partitions, offsets and configs
     Describe {
@@ -58,8 +58,9 @@ pub enum TopicCommand {
 
 #[derive(Debug, Args)]
 pub struct CreateArgs {
-    /// The name of the new topic
-    name: String,
+    /// The names of the new topics
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<String>,
     /// Number of partitions [default: the cluster's num.partitions]
     #[arg(long, short, value_name = "COUNT", value_parser = clap::value_parser!(i32).range(1..))]
     partitions: Option<i32>,
@@ -230,23 +231,39 @@ pub(super) fn note_ignored_changes(changes: &[TopicChange]) {
 }
 
 fn create(client: &ClientArgs, args: CreateArgs) -> Outcome {
-    let CreateArgs { name, partitions, replicas, configs, if_not_exists, dry_run } = args;
-    let configs = configs.into_iter().map(|(key, value)| (key, Some(value))).collect();
-    let spec = TopicSpec { name: name.clone(), partitions, replicas, configs };
-    let changes = match client.connect()?.create_topic(&spec, dry_run) {
-        Err(error) if error.kind == ErrorKind::AlreadyExists && if_not_exists => None,
-        Err(error) if error.kind == ErrorKind::AlreadyExists => {
-            return Err(error.and("Change it with `corelog topic alter`, or pass --if-not-exists").into());
+    let CreateArgs { mut names, partitions, replicas, configs, if_not_exists, dry_run } = args;
+    let mut seen = BTreeSet::new();
+    names.retain(|name| seen.insert(name.clone()));
+    let admin = client.connect()?;
+    let create = |name: &str, dry_run: bool| {
+        let configs = configs.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect();
+        match admin.create_topic(&TopicSpec { name: name.to_owned(), partitions, replicas, configs }, dry_run) {
+            Err(error) if error.kind == ErrorKind::AlreadyExists && if_not_exists => Ok(None),
+            Err(error) if error.kind == ErrorKind::AlreadyExists => {
+                Err(error.and("Change it with `corelog topic alter`, or pass --if-not-exists"))
+            }
+            created => created.map(Some),
         }
-        created => Some(created?),
     };
-    note_ignored_changes(changes.as_slice());
-    client.print(&json!({ "changes": changes.as_slice(), "dry_run": dry_run }), |_| match &changes {
-        None => format!("Topic {name} exists already."),
-        Some(change) if dry_run => format!("{}\n{DRY_RUN}", render_change(change)),
-        Some(change) if change.partitions < 0 || change.replicas < 0 => format!("Created topic {name}."),
-        Some(change) => format!("Created topic {name} with {}.", shape(change.partitions, change.replicas)),
-    });
+    // A mistake in a later name must not leave the command half done.
+    for name in names.iter().skip(1).filter(|_| !dry_run) {
+        create(name, true)?;
+    }
+    let mut changes = Vec::new();
+    let mut lines: Vec<String> = Vec::new();
+    for name in &names {
+        let change = create(name, dry_run).inspect_err(|_| lines.iter().for_each(|line| client.say(line)))?;
+        lines.push(match &change {
+            None => format!("Topic {name} exists already."),
+            Some(change) if dry_run => render_change(change),
+            Some(change) if change.partitions < 0 || change.replicas < 0 => format!("Created topic {name}."),
+            Some(change) => format!("Created topic {name} with {}.", shape(change.partitions, change.replicas)),
+        });
+        changes.extend(change);
+    }
+    lines.extend((dry_run && !changes.is_empty()).then(|| DRY_RUN.to_owned()));
+    note_ignored_changes(&changes);
+    client.print(&json!({ "changes": changes, "dry_run": dry_run }), |_| lines.join("\n"));
     SUCCESS
 }
 

@@ -3,6 +3,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use serde::Serialize;
+
 use super::devices::{self, Device, Irq};
 use super::mounts::{self, Mount};
 use super::{Host, cgroup, cpus, kernel, tuning};
@@ -14,7 +16,8 @@ use crate::sizing;
 const MIN_DESCRIPTORS: usize = 10_000;
 const APPLY: &str = "run corelog tune --apply";
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum Verdict {
     Pass,
     /// The host does not provide the information.
@@ -25,7 +28,7 @@ pub(crate) enum Verdict {
 }
 
 /// The result of one check on one subject.
-#[derive(Debug)]
+#[derive(Debug, Serialize)]
 pub(crate) struct Finding {
     pub(crate) check: &'static str,
     pub(crate) verdict: Verdict,

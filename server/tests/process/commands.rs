@@ -68,6 +68,9 @@ fn topics_are_created_changed_trimmed_and_deleted() {
     cli.ok("topic create orders -p 2 -c retention.ms=7d -c retention.bytes=1GiB");
     cli.fails("topic create orders", 1, "--if-not-exists");
     cli.ok("topic create orders --if-not-exists");
+    cli.fails("topic create one orders", 1, "--if-not-exists");
+    assert_eq!(cli.ok("topic create one two one").matches("Created topic").count(), 2);
+    cli.ok("topic delete one two --yes");
     cli.fails("topic create other -r 3", 1, "eplication factor");
     cli.fails("topic create other -c retention.ms=1GiB", 2, "expected a duration");
     cli.fails("topic describe odrers", 1, "Did you mean orders?");

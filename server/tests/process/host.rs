@@ -38,6 +38,21 @@ fn doctor_fails_under_limits_that_prevent_a_start() {
 }
 
 #[test]
+fn doctor_prints_one_json_document() {
+    let (status, output) = doctor(&Folder::new("doctor-json"), "ulimit -n 24", "--json");
+    let report: serde_json::Value = serde_json::from_str(&output).expect("valid JSON");
+    let findings = report["findings"].as_array().expect("a list");
+    assert!(findings.iter().any(|it| it["check"] == "open files" && it["verdict"] == "fail"), "{output}");
+    assert!(status == Some(1) && report["ok"] == false, "{output}");
+}
+
+#[test]
+fn a_count_in_place_of_the_cores_points_to_shards() {
+    let (_, output) = doctor(&Folder::new("doctor-count"), "true", "--cores 1000");
+    assert!(output.contains("use --shards 1000"), "{output}");
+}
+
+#[test]
 fn helper_threads_avoid_the_shard_if_there_is_another_cpu() {
     let folder = Folder::new("helper-threads");
     let flags = ["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--audit-log", "-"];

@@ -248,7 +248,8 @@ fn broker_config(
     let cpus = if settings.pins_threads() { plan.all() } else { Vec::new() };
     let sources = settings.mirror_dir.as_deref().filter(|_| settings.is_broker).map(MirrorDir::open).transpose()?;
     let mirrors = Arc::new(NodeMirrors::new(sources));
-    let shared = SharedState { log_levels, cpus, http_memory, mirrors, ..SharedState::default() };
+    let cpu_times = Some(host::cpu_times::reader(host.clone(), core_specs(plan, settings)));
+    let shared = SharedState { log_levels, cpus, cpu_times, http_memory, mirrors, ..SharedState::default() };
     Ok(Arc::new(BrokerConfig { node: Arc::new(node), security, has_volatile_storage, shared }))
 }
 

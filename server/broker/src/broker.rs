@@ -45,6 +45,7 @@ use crate::security::authorizer::{AuthorizationCache, Authorizer};
 use crate::security::node::Security;
 use crate::security::preauth::HandshakePool;
 use crate::stats::clients::Queries;
+use crate::stats::cpu_times::CpuTimesReader;
 use crate::stats::history::{LagHistory, TrafficHistory};
 use crate::stats::shared_table::SharedTable;
 use crate::stats::summary::{CachedTotals, NodeUsage};
@@ -91,6 +92,8 @@ pub struct SharedState {
     pub quota_usage: Arc<Mutex<QuotaUsage>>,
     /// The CPU of each core. Empty in a simulation, and if the threads are not pinned.
     pub cpus: Vec<usize>,
+    /// The kernel's account of the CPU time. `None` in a simulation.
+    pub cpu_times: Option<Arc<CpuTimesReader>>,
     /// The Unix time in milliseconds at which the first core started.
     pub start_time_ms: OnceLock<i64>,
     /// The statistics of topics, partitions and data directories.

@@ -3,6 +3,7 @@
 //! The request path calls one function here per event. The statistics never affect behaviour.
 
 pub mod clients;
+pub mod cpu_times;
 pub mod history;
 pub(crate) mod node;
 pub(crate) mod ranking;

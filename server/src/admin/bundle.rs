@@ -117,7 +117,7 @@ impl AdminClient {
             unsafe_to_show.for_each(|(_, entry)| entry.value = None);
             configs
         });
-        let rows = NodeStatsRequest { max_topics: MAX_REPORT_ROWS, max_clients: MAX_REPORT_ROWS };
+        let rows = NodeStatsRequest { max_topics: MAX_REPORT_ROWS, max_clients: MAX_REPORT_ROWS, with_cpu_times: true };
         let text =
             |name: &str, request| (format!("nodes/{id}/{name}"), self.diagnostics(id, request).map(String::into_bytes));
         vec![

@@ -97,7 +97,7 @@ impl AdminClient {
         max: usize,
         is_wanted: impl Fn(&ClientReport) -> bool,
     ) -> AdminResult<ClientList> {
-        let request = NodeStatsRequest { max_topics: 0, max_clients: MAX_REPORT_ROWS };
+        let request = NodeStatsRequest { max_topics: 0, max_clients: MAX_REPORT_ROWS, with_cpu_times: false };
         let ClusterStats { nodes, warnings } = self.cluster_stats(node, request)?;
         let mut list = ClientList { clients: Vec::new(), omitted: 0, warnings };
         for NodeStats { node_id, clients, omitted_clients, .. } in nodes {

@@ -58,7 +58,8 @@ pub(super) fn run(TopArgs { once, interval, node, limit, mut client }: TopArgs) 
         client.timeout = client.timeout.min(LIVE_TIMEOUT);
     }
     let (admin, rows) = (client.connect()?, limit.clamp(MIN_REQUESTED_ROWS, MAX_REPORT_ROWS));
-    let read = || admin.cluster_stats(node, NodeStatsRequest { max_topics: rows, max_clients: rows });
+    let read =
+        || admin.cluster_stats(node, NodeStatsRequest { max_topics: rows, max_clients: rows, with_cpu_times: false });
     let mut earlier = read()?;
     let mut keyboard = is_live.then(|| Keyboard::new(Interrupt::catch()));
     loop {

@@ -2,6 +2,8 @@
 
 use std::path::{Path, PathBuf};
 
+use corelog_broker::stats::report::CpuQuotaReport;
+
 use super::Host;
 
 /// Assumed machine memory in bytes, if the real amount cannot be determined.
@@ -26,17 +28,27 @@ fn groups(host: &Host, controller: &str) -> Vec<PathBuf> {
 
 /// Returns the CPU time that the process may use, in CPUs. `None` means no limit.
 pub(super) fn cpu_quota(host: &Host) -> Option<f64> {
-    let quota = |dir: &PathBuf| {
-        // The values for "no limit", `max` and -1, do not parse.
-        let (quota, period): (u64, u64) = match host.read(dir.join("cpu.max")) {
-            Some(text) => {
-                text.split_once(' ').and_then(|(quota, period)| quota.parse().ok().zip(period.parse().ok()))?
-            }
-            None => (host.number(dir.join("cpu.cfs_quota_us"))?, host.number(dir.join("cpu.cfs_period_us"))?),
-        };
-        (period > 0).then(|| quota as f64 / period as f64)
+    groups(host, "cpu").iter().filter_map(|dir| quota_of(host, dir)).min_by(f64::total_cmp)
+}
+
+fn quota_of(host: &Host, dir: &Path) -> Option<f64> {
+    // The values for "no limit", `max` and -1, do not parse.
+    let (quota, period): (u64, u64) = match host.read(dir.join("cpu.max")) {
+        Some(text) => text.split_once(' ').and_then(|(quota, period)| quota.parse().ok().zip(period.parse().ok()))?,
+        None => (host.number(dir.join("cpu.cfs_quota_us"))?, host.number(dir.join("cpu.cfs_period_us"))?),
     };
-    groups(host, "cpu").iter().filter_map(quota).min_by(f64::total_cmp)
+    (period > 0).then(|| quota as f64 / period as f64)
+}
+
+/// Returns how often each group with a CPU quota has used it up.
+pub(super) fn cpu_throttling(host: &Host) -> Vec<CpuQuotaReport> {
+    let report = |dir: &PathBuf| {
+        let millicpus = (quota_of(host, dir)? * 1e3).round() as u64;
+        let stat = host.read(dir.join("cpu.stat"))?;
+        let field = |name: &str| stat.lines().find_map(|line| line.strip_prefix(name)?.parse::<u64>().ok());
+        Some(CpuQuotaReport { millicpus, periods: field("nr_periods ")?, throttled_periods: field("nr_throttled ")? })
+    };
+    groups(host, "cpu").iter().filter_map(report).collect()
 }
 
 /// Returns the memory available to the process in bytes: the minimum of the machine's memory and all cgroup limits.

@@ -8,6 +8,7 @@ pub(crate) mod candidates;
 pub mod cgroup;
 pub(crate) mod changes;
 pub mod checks;
+pub mod cpu_times;
 pub mod cpus;
 mod devices;
 pub mod journal_writes;

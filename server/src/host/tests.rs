@@ -8,6 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use clap::Parser;
+use corelog_broker::stats::report::{CpuQuotaReport, CpuReport, ThreadTimes};
+use engine_runtime::io::linux::CoreSpec;
 
 use super::candidates::candidates;
 use super::changes::{self, Reverted, SAVED_FILE};
@@ -16,7 +18,7 @@ use super::checks::{self, Finding};
 use super::kernel::{HUGE_PAGES, SWAPPINESS, governor_path};
 use super::probes::{self, DiskSpeed};
 use super::tuning::TuningPlan;
-use super::{Host, cgroup, cpus, journal_writes};
+use super::{Host, cgroup, cpu_times, cpus, journal_writes};
 use crate::cli::Cli;
 use crate::config::Settings;
 use crate::cores::CoreList;
@@ -348,6 +350,30 @@ fn v1_limits_apply_when_only_an_ancestor_is_visible() {
     assert_eq!((machine.default_shards(""), cgroup::available_memory(&machine.0)), (vec![0, 1, 2], Some(1 << 30)));
     machine.write("/sys/fs/cgroup/cpu/cpu.cfs_quota_us", "50000");
     machine.assert_problems("", &[(Warn, "only 1 of 3 CPUs"), (Warn, "0.50 CPUs")]);
+}
+
+#[test]
+fn cpu_times_come_from_the_threads_the_cpus_and_the_control_groups() {
+    let machine = Machine::new(1, 2, 2);
+    let read = |cpu| cpu_times::read(&machine.0, &[CoreSpec::new("shard-0", cpu, Duration::ZERO)]);
+    assert_eq!(read(None), None);
+    machine.write("/proc/uptime", "2.50 1.00");
+    machine.write("/proc/self/stat", "7 (a) b) S 1 7 7 0 -1 0 1 2 3 4 150 50 7 8");
+    machine.write("/proc/stat", "cpu  9 9 9 9 9 9 9 9\ncpu0 0 0 0 0 0 0 0 0\ncpu1 1 2 3 4 5 6 7 8 0 0\nctxt 5");
+    let unpinned = read(None).unwrap();
+    assert!(unpinned.threads.is_empty() && unpinned.quotas.is_empty() && unpinned.cpus[0].is_used);
+    machine.write("/proc/self/task/8/comm", "shard-0");
+    machine.write("/proc/self/task/8/schedstat", "5000 3000 1");
+    machine.write("/sys/fs/cgroup/system.slice/cpu.max", "50000 100000");
+    machine.write("/sys/fs/cgroup/system.slice/cpu.stat", "usage_usec 1\nnr_periods 10\nnr_throttled 4");
+    let times = read(Some(1)).unwrap();
+    assert_eq!((times.uptime_us, times.process_us, times.cpus[0].is_used), (2_500_000, 2_000_000, false));
+    assert_eq!(times.threads, [ThreadTimes { running_us: 5, waiting_us: 3 }]);
+    assert_eq!(
+        times.cpus[1],
+        CpuReport { cpu: 1, is_used: true, programs_us: 60_000, idle_us: 90_000, stolen_us: 80_000 }
+    );
+    assert_eq!(times.quotas, [CpuQuotaReport { millicpus: 500, periods: 10, throttled_periods: 4 }]);
 }
 
 #[test]

@@ -15,9 +15,11 @@ use crate::handlers::access::allows;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::response_memory::wait_for_memory;
 use crate::security::authorizer::{Operation, Resource};
-use crate::stats::node::{core_reports, dir_reports, disk_reports, latencies, producer_memory, storage_faults};
+use crate::stats::node::{
+    core_reports, dir_reports, disk_reports, follower_reports, latencies, producer_memory, slow_nodes, storage_faults,
+};
 use crate::stats::ranking::Ranking;
-use crate::stats::report::{MAX_REPORT_ROWS, NodeStats, NodeStatsRequest, TopicReport};
+use crate::stats::report::{MAX_REPORT_ROWS, NodeStats, NodeStatsRequest, SlowBrokerReport, TopicReport};
 
 /// The longest request body that is parsed.
 const MAX_BODY_BYTES: usize = 1 << 10;
@@ -54,12 +56,20 @@ pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
 }
 
 fn parse(body: &[u8]) -> Result<NodeStatsRequest, ApiError> {
-    let NodeStatsRequest { max_topics, max_clients } = json_body::decode::<_, MAX_BODY_BYTES>(body)?;
-    Ok(NodeStatsRequest { max_topics: max_topics.min(MAX_REPORT_ROWS), max_clients: max_clients.min(MAX_REPORT_ROWS) })
+    let NodeStatsRequest { max_topics, max_clients, with_cpu_times } = json_body::decode::<_, MAX_BODY_BYTES>(body)?;
+    Ok(NodeStatsRequest {
+        max_topics: max_topics.min(MAX_REPORT_ROWS),
+        max_clients: max_clients.min(MAX_REPORT_ROWS),
+        with_cpu_times,
+    })
 }
 
 async fn report(broker: &Broker, context: &RequestContext, request: NodeStatsRequest) -> NodeStats {
     let (io, node, shared) = (broker.io(), &broker.config.node, &broker.config.shared);
+    let cpu_times = match &shared.cpu_times {
+        Some(reader) if request.with_cpu_times => reader.measure(io).await,
+        _ => None,
+    };
     let query = shared.queries.open(node.serving_cores(), request.max_clients);
     let (asked_at, is_answered) = (io.now(), || query.lock().missing.is_empty());
     broker.core.signal_serving_cores();
@@ -69,6 +79,8 @@ async fn report(broker: &Broker, context: &RequestContext, request: NodeStatsReq
     let (clients, omitted_clients) = query.lock().clients.take();
     let unresponsive_cores = query.lock().missing.iter().copied().collect();
     let (cores, dir_bytes) = (shared.core_stats(), shared.topics.with(io, |table| table.dir_bytes()).await);
+    let slow = slow_nodes(&cores, &broker.image(), broker.settings());
+    let slow = slow.iter().filter_map(|it| Some(SlowBrokerReport { node_id: it.id, cause: it.cause?.name().into() }));
     let mut report = NodeStats {
         node_id: node.node_id,
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -89,6 +101,9 @@ async fn report(broker: &Broker, context: &RequestContext, request: NodeStatsReq
         producer_memory: producer_memory(&cores, |topic| {
             allows(broker, context, Operation::Describe, Resource::Topic(topic))
         }),
+        cpu_times,
+        followers: follower_reports(&cores, node.shards),
+        slow_brokers: slow.collect(),
         ..NodeStats::default()
     };
     (report.topics, report.omitted_topics) = busiest_topics(broker, context, request.max_topics).await;

@@ -9,7 +9,9 @@ use engine_metadata::metadata::{MetadataImage, Settings};
 use engine_runtime::stats::limits::{Limit, LimitSummary};
 use engine_runtime::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, FullReason, Gauge, Histogram};
 
-use super::report::{CoreReport, DirReport, DiskReport, Latencies, ProducerMemoryReport, StorageFaults};
+use super::report::{
+    CoreReport, DirReport, DiskReport, FollowerReport, Latencies, ProducerMemoryReport, StorageFaults,
+};
 
 /// Returns a report for each of `cores`. The first `shards` of them are shards, and the last is the metadata core.
 pub(crate) fn core_reports(cores: &[Arc<CoreStats>], cpus: &[usize], shards: usize) -> Vec<CoreReport> {
@@ -77,6 +79,20 @@ pub(crate) fn disk_reports(cores: &[Arc<CoreStats>]) -> Vec<DiskReport> {
         report.unloaded_us += disk.unloaded_ns.get() / 1_000;
         report.iops_limit = report.iops_limit.max(Some(disk.iops_limit.get() as u64).filter(|iops| *iops > 0));
         report.busy_us.push(disk.busy_ns.get() / 1_000);
+    }
+    reports.into_values().collect()
+}
+
+/// Returns a report for each broker with which one of the first `shards` of `cores` replicates.
+pub(crate) fn follower_reports(cores: &[Arc<CoreStats>], shards: usize) -> Vec<FollowerReport> {
+    let mut reports = BTreeMap::new();
+    for (shard, core) in cores.iter().enumerate().take(shards) {
+        for (node_id, peer) in core.replication.peers() {
+            let new = || FollowerReport { node_id, sent_bytes: 0, waited_us: vec![0; shards] };
+            let report = reports.entry(node_id).or_insert_with(new);
+            report.sent_bytes += peer.sent_bytes.get();
+            report.waited_us[shard] = peer.wait_ns.get() / 1_000;
+        }
     }
     reports.into_values().collect()
 }

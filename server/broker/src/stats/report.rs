@@ -18,6 +18,8 @@ pub struct NodeStatsRequest {
     pub max_topics: usize,
     /// The number of connections to list. Values above [`MAX_REPORT_ROWS`] are lowered.
     pub max_clients: usize,
+    /// Whether to read [`NodeStats::cpu_times`] from the kernel.
+    pub with_cpu_times: bool,
 }
 
 /// The response body.
@@ -62,6 +64,90 @@ pub struct NodeStats {
     pub is_vote_missing: bool,
     /// The memory for producer state on the fullest shard.
     pub producer_memory: ProducerMemoryReport,
+    /// `None` unless the request asks for them and the kernel provides them.
+    pub cpu_times: Option<CpuTimes>,
+    /// The brokers with which this broker replicates.
+    pub followers: Vec<FollowerReport>,
+    /// The brokers of the cluster that the controller has found to be slow.
+    pub slow_brokers: Vec<SlowBrokerReport>,
+}
+
+/// The kernel's account of the machine's CPU time. All times are in microseconds.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CpuTimes {
+    /// Equal for all processes that run on the same kernel, and thus share its CPUs.
+    pub boot_id: String,
+    /// The time of the measurement since the machine started. A busy broker may repeat its previous measurement.
+    pub uptime_us: u64,
+    /// The CPU time of all threads of the broker.
+    pub process_us: u64,
+    /// In the order of [`NodeStats::cores`]. Empty if the kernel has no scheduler statistics.
+    pub threads: Vec<ThreadTimes>,
+    /// All CPUs of the machine.
+    pub cpus: Vec<CpuReport>,
+    /// The limits of the broker's control group and its ancestors.
+    pub quotas: Vec<CpuQuotaReport>,
+}
+
+/// The scheduler statistics of one core's thread.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ThreadTimes {
+    /// The time on a CPU, including busy-polling.
+    pub running_us: u64,
+    /// The time in which the thread had work but no CPU.
+    pub waiting_us: u64,
+}
+
+/// The times of one CPU since the machine started.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CpuReport {
+    /// The number of the CPU.
+    pub cpu: usize,
+    /// True if a core of the broker may run on the CPU.
+    pub is_used: bool,
+    /// The time of all processes, without interrupts.
+    pub programs_us: u64,
+    /// The time without work, including waits for I/O.
+    pub idle_us: u64,
+    /// The time in which the CPU had work, but the hypervisor did not run it.
+    pub stolen_us: u64,
+}
+
+/// The CPU limit of one control group.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CpuQuotaReport {
+    /// The limit in thousandths of a CPU.
+    pub millicpus: u64,
+    /// The scheduling periods in which the group had work.
+    pub periods: u64,
+    /// The periods in which the group used up its quota and was stopped.
+    pub throttled_periods: u64,
+}
+
+/// The replication from this broker to another one.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FollowerReport {
+    /// The follower's id.
+    pub node_id: i32,
+    /// The size of the batches sent to the follower.
+    pub sent_bytes: u64,
+    /// For each shard, the time in which a commit had waited more than 50 ms for the follower, in microseconds.
+    pub waited_us: Vec<u64>,
+}
+
+/// The controller's verdict on one broker.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SlowBrokerReport {
+    /// The slow broker's id.
+    pub node_id: i32,
+    /// `pauses`, `disk` or `network`.
+    pub cause: String,
 }
 
 /// The memory that a shard uses for its recently active producers.

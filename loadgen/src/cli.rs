@@ -132,6 +132,10 @@ pub(crate) struct RunArgs {
     /// in seconds since the Unix epoch. At most eight minutes from now
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub(crate) start_at: Option<u64>,
+    /// Run one of N equal parts of the workload: its rate, partitions, clients and volume are divided by N. Start N
+    /// such processes, and merge their results
+    #[arg(long, value_name = "N", requires = "start_at", value_parser = clap::value_parser!(u16).range(1..))]
+    pub(crate) split: Option<u16>,
     /// Stop after this volume of record values, before replication [default: with autoSize, a quarter of the
     /// free disk space; for another built-in workload, 2GB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size::<u64>)]

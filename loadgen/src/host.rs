@@ -42,10 +42,13 @@ pub(crate) fn allowed_cpus() -> BTreeSet<usize> {
     core_affinity::get_core_ids().unwrap_or_default().into_iter().map(|cpu| cpu.id).collect()
 }
 
-/// The counters of this machine's CPUs and network interfaces at one moment.
+/// Returns the id that all processes on this kernel share.
+pub(crate) fn boot_id() -> Option<String> {
+    read("/proc/sys/kernel/random/boot_id")
+}
+
+/// The counters of this machine's network interfaces at one moment.
 pub(crate) struct Activity {
-    /// The idle and the total time of each CPU, in clock ticks.
-    cpus: BTreeMap<usize, (u64, u64)>,
     /// The received and the sent bytes of each interface.
     interfaces: BTreeMap<String, [u64; 2]>,
 }
@@ -54,29 +57,12 @@ impl Activity {
     pub(crate) fn now() -> Activity {
         let numbers =
             |text: &str| Vec::from_iter(text.split_whitespace().filter_map(|field| field.parse::<u64>().ok()));
-        let cpu = |line: &str| {
-            let (index, times) = line.strip_prefix("cpu")?.split_once(' ')?;
-            // The fourth and fifth times are idle and iowait. Those after the eighth are part of the first two.
-            let times = numbers(times);
-            Some((index.parse().ok()?, (times.get(3..5)?.iter().sum(), times.iter().take(8).sum())))
-        };
         let interface = |line: &str| {
             let (name, counters) = line.split_once(':')?;
             let counters = numbers(counters);
             Some((name.trim().to_owned(), [*counters.first()?, *counters.get(8)?]))
         };
-        Activity {
-            cpus: read("/proc/stat").unwrap_or_default().lines().filter_map(cpu).collect(),
-            interfaces: read("/proc/net/dev").unwrap_or_default().lines().filter_map(interface).collect(),
-        }
-    }
-
-    /// Returns the share of the time since `earlier` in which `cpu` ran any process or the kernel.
-    pub(crate) fn cpu_busy(&self, earlier: &Activity, cpu: usize) -> Option<f64> {
-        let (idle, total) = self.cpus.get(&cpu)?;
-        let (earlier_idle, earlier_total) = earlier.cpus.get(&cpu)?;
-        let elapsed = total.checked_sub(*earlier_total).filter(|&ticks| ticks > 0)?;
-        Some(1.0 - idle.saturating_sub(*earlier_idle) as f64 / elapsed as f64)
+        Activity { interfaces: read("/proc/net/dev").unwrap_or_default().lines().filter_map(interface).collect() }
     }
 
     /// Returns each interface with a known speed: its name, the bytes since `earlier` in its busier direction, and its

@@ -3,6 +3,11 @@
 //! A resource is named only if a measurement shows that it was saturated. If several were, the fullest CPU resource
 //! comes first, then the disk, then the network. The requests in flight are named only if nothing was saturated and the
 //! latency is explained by flushes and round trips. Everything else is unknown.
+//!
+//! [`interference`] that starves a core precedes all of these. A smaller loss of CPU time is named only if no resource
+//! of the cluster was saturated.
+
+mod interference;
 
 use std::collections::BTreeMap;
 
@@ -10,6 +15,7 @@ use engine_runtime::limits::advised_journal_iops;
 
 use crate::result::{ClusterLoad, CoreLoad, DiskLoad, Limit, Measurements, Resource};
 use crate::units::{bytes, count, number, percent, plural};
+use interference::{STARVED, cpu_busy_with_run, lost_cpu, slow_replica};
 
 /// A CPU, disk or link that is busy for this share of the time is saturated.
 const SATURATED: f64 = 0.85;
@@ -42,8 +48,11 @@ pub(crate) fn find(measured: &Measurements, has_producers: bool) -> Limit {
     let overview = overview(measured);
     if let Some(rate) = measured.offered_records_per_s.filter(|_| measured.keeps_up()) {
         let evidence = format!("The cluster kept up with {} records/s. {overview}", count(rate));
-        if let Some(disk) = measured.cluster.as_ref().and_then(disk_at_iops_limit) {
-            return limit(Resource::OfferedRate, format!("{evidence} {}", disk.evidence), &disk.next);
+        let delay =
+            |it: &ClusterLoad| disk_at_iops_limit(it).or_else(|| lost_cpu(it, 0.0)).or_else(|| slow_replica(it));
+        if let Some(found) = measured.cluster.as_ref().and_then(delay) {
+            let evidence = format!("{evidence} The latency could be lower: {}", found.evidence);
+            return limit(Resource::OfferedRate, evidence, &found.next);
         }
         return limit(Resource::OfferedRate, evidence, "Find the maximum with `loadgen sweep`, or raise --rate.");
     }
@@ -54,11 +63,18 @@ pub(crate) fn find(measured: &Measurements, has_producers: bool) -> Limit {
     }
     let cpus = cluster.map(busy_cpus).unwrap_or_default();
     let cores = saturated_cores(&cpus).filter(|_| !measured.loadgen_saturated || cpus[0].0 >= measured.loadgen_busy);
-    let saturated = cores
-        .or_else(|| saturated_loadgen(measured))
+    let lost = cluster.and_then(|cluster| lost_cpu(cluster, 0.0));
+    // The programs that take the CPUs of the shards can make loadgen wait as well.
+    let may_be_loadgen = lost.is_none() || measured.own_cpu.as_ref().is_some_and(|cpu| cpu.cores >= SATURATED);
+    let saturated = cluster
+        .and_then(|cluster| lost_cpu(cluster, STARVED))
+        .or(cores)
+        .or_else(|| saturated_loadgen(measured).filter(|_| may_be_loadgen))
         .or_else(|| disk_at_iops_limit(cluster?))
+        .or_else(|| slow_replica(cluster?))
         .or_else(|| saturated_disk(cluster?))
-        .or_else(|| saturated_link(measured));
+        .or_else(|| saturated_link(measured))
+        .or(lost);
     if let Some(found) = saturated {
         return Limit { evidence: format!("{} {overview}", found.evidence), ..found };
     }
@@ -89,13 +105,14 @@ fn overview(measured: &Measurements) -> String {
 fn busy_cpus(cluster: &ClusterLoad) -> Vec<(f64, &CoreLoad)> {
     let mut by_cpu = BTreeMap::<_, Vec<_>>::new();
     for (index, core) in cluster.cores.iter().enumerate() {
-        by_cpu.entry((core.host, core.cpu.ok_or(index))).or_default().push(core);
+        by_cpu.entry((core.boot_id.as_ref().ok_or(core.host), core.cpu.ok_or(index))).or_default().push(core);
     }
     let load = |cores: Vec<_>| {
         let own: f64 = cores.iter().map(|core: &&CoreLoad| core.busy).sum();
-        let shards = cores.into_iter().filter(|core| core.shard.or(core.network_core).is_some());
+        let shards = cores.into_iter().filter(|core| core.serves_clients());
         let busiest = shards.max_by(|a, b| a.busy.total_cmp(&b.busy))?;
-        let whole = busiest.cpu_busy.filter(|_| own >= MAIN_USER_OF_CPU && !cluster.shares_cpus);
+        let whole = cpu_busy_with_run(busiest)
+            .filter(|_| busiest.cpu.is_some() && own >= MAIN_USER_OF_CPU && !cluster.shares_cpus);
         Some((own.max(whole.unwrap_or(0.0)).min(1.0), busiest))
     };
     let mut cpus = Vec::from_iter(by_cpu.into_values().filter_map(load));
@@ -125,7 +142,8 @@ fn capitalized(text: &str) -> String {
 
 fn saturated_loadgen(measured: &Measurements) -> Option<Limit> {
     let shared = measured.cluster.as_ref().filter(|cluster| cluster.shares_cpus).and_then(|cluster| {
-        let busy: Vec<f64> = busy_cpus(cluster).iter().map(|(_, core)| core.cpu_busy).collect::<Option<_>>()?;
+        let busy: Vec<f64> =
+            busy_cpus(cluster).iter().map(|(_, core)| cpu_busy_with_run(core)).collect::<Option<_>>()?;
         Some(busy.iter().sum::<f64>() / busy.len() as f64)
     });
     if let Some(busy) = shared.filter(|busy| *busy >= SATURATED) {
@@ -217,11 +235,11 @@ fn explain_latency(measured: &Measurements, cluster: &ClusterLoad, overview: &st
     }
     if inside_ms > UNQUEUED_STEPS * write_ms + SLACK_MS {
         let evidence = format!("{times} A durable write took only {} ms. {overview}", number(write_ms));
-        return limit(
-            Resource::Unknown,
-            evidence,
-            "Look at the replication lag and the memory of the brokers with `corelog top`.",
-        );
+        let next = match cluster.commit_waits.is_empty() {
+            true => "Look at the time of each request stage in the console.",
+            false => "Look at the replication lag and the network between the brokers.",
+        };
+        return limit(Resource::Unknown, evidence, next);
     }
     let evidence =
         format!("Nothing was saturated, with {} requests in flight on average. {times} {overview}", number(in_flight));
@@ -261,7 +279,7 @@ pub(crate) fn idle_shards(measured: &Measurements) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::result::{LinkLoad, Throughput};
+    use crate::result::{CpuQuotaLoad, LinkLoad, LostTime, Throughput};
 
     /// Returns a closed loop on a remote broker, with a shard on each CPU, in which nothing is saturated.
     fn run(busy: &[f64]) -> Measurements {
@@ -273,6 +291,10 @@ mod tests {
             cpu: Some(index),
             busy,
             cpu_busy: None,
+            boot_id: None,
+            waiting: None,
+            other_programs: None,
+            stolen: None,
             received_mb_per_s: busy,
             appended_mb_per_s: 1.0,
             busy_percent: Vec::new(),
@@ -323,6 +345,60 @@ mod tests {
         let link = |mb_per_s| Some(LinkLoad { interface: "eth0".into(), mb_per_s, max_mb_per_s: 125.0 });
         assert_eq!(verdict(&CALM, |it| it.link = link(118.0)), Resource::Network);
         assert_eq!(verdict(&CALM, |it| it.link = link(500.0)), Resource::InFlight);
+    }
+
+    fn lost(share: f64) -> Option<LostTime> {
+        Some(LostTime { share, percent: Vec::new() })
+    }
+
+    /// Lets other programs fill the CPU of the first shard.
+    fn crowd(measured: &mut Measurements, waiting: f64) {
+        let core = &mut cluster(measured).cores[0];
+        core.cpu_busy = Some(1.0);
+        core.other_programs = lost(1.0 - core.busy);
+        core.waiting = Some(waiting);
+    }
+
+    #[test]
+    fn other_programs_are_named_only_if_they_hold_a_shard_back() {
+        assert_eq!(verdict(&[0.5], |it| crowd(it, 0.5)), Resource::OtherPrograms);
+        assert_eq!(verdict(&[0.55], |it| crowd(it, 0.01)), Resource::InFlight, "they use only idle time");
+        let mut measured = run(&[0.1]);
+        crowd(&mut measured, 0.4);
+        cluster(&mut measured).shares_cpus = true;
+        measured.loadgen_saturated = true;
+        assert_eq!(find(&measured, true).resource, Resource::OtherPrograms, "loadgen waits for them too");
+        cluster(&mut measured).disks[0].write_bytes = 1e6;
+        assert_eq!(find(&measured, true).resource, Resource::Disk);
+        measured.offered_records_per_s = Some(100.0);
+        let found = find(&measured, true);
+        assert!(found.resource == Resource::OfferedRate && found.evidence.contains("used 90% of that CPU"));
+    }
+
+    #[test]
+    fn stolen_time_and_a_cpu_quota_are_named_if_they_are_large() {
+        assert_eq!(verdict(&[0.6], |it| cluster(it).cores[0].stolen = lost(0.4)), Resource::StolenTime);
+        assert_eq!(verdict(&[0.95], |it| cluster(it).cores[0].stolen = lost(0.05)), Resource::AllCores);
+        let quota = |throttled| vec![CpuQuotaLoad { broker: 1, cpus: 0.8, throttled }];
+        assert_eq!(verdict(&CALM, |it| cluster(it).cpu_quotas = quota(0.9)), Resource::CpuQuota);
+        assert_eq!(verdict(&CALM, |it| cluster(it).cpu_quotas = quota(0.02)), Resource::InFlight);
+    }
+
+    #[test]
+    fn a_replica_is_slow_only_in_comparison_with_the_others() {
+        let replicated = |waits: [f64; 3], write_ms: [f64; 3]| {
+            let mut measured = run(&CALM);
+            let disk = |(broker, write_ms)| DiskLoad { broker, write_ms, ..DiskLoad::default() };
+            cluster(&mut measured).commit_waits = (1..).zip(waits).collect();
+            cluster(&mut measured).disks = (1..).zip(write_ms).map(disk).collect();
+            cluster(&mut measured).produce_ms = Some(20.0);
+            let found = find(&measured, true);
+            (found.resource, found.evidence.contains("broker 2"))
+        };
+        assert_eq!(replicated([0.0, 0.8, 0.1], [1.0; 3]), (Resource::SlowReplica, true));
+        assert_eq!(replicated([0.0; 3], [1.0, 15.0, 1.0]), (Resource::SlowReplica, true));
+        assert_eq!(replicated([0.7, 0.8, 0.6], [1.0; 3]), (Resource::Unknown, false));
+        assert_eq!(replicated([0.0, 0.02, 0.0], [15.0; 3]), (Resource::InFlight, false));
     }
 
     #[test]

@@ -102,6 +102,9 @@ pub(crate) struct Measurements {
     /// The fullest network link of loadgen's machine. `None` for local brokers, or if no link has a known speed.
     pub(crate) link: Option<LinkLoad>,
     pub(crate) gaps: Vec<Gap>,
+    /// The records that were due but never acknowledged. No latency includes them.
+    #[serde(default)]
+    pub(crate) unacknowledged_records: u64,
     pub(crate) retried_batches: u64,
     /// Whether batches were retried without idempotence. Such duplicates are not failures.
     pub(crate) may_have_duplicates: bool,
@@ -179,6 +182,32 @@ pub(crate) struct ClusterLoad {
     pub(crate) throttled_connections: f64,
     /// Whether the load threads could run on the CPUs of shards.
     pub(crate) shares_cpus: bool,
+    #[serde(default)]
+    pub(crate) cpu_quotas: Vec<CpuQuotaLoad>,
+    /// The id of each follower, and the share of the time in which commits had waited more than 50 ms for it. Empty
+    /// unless the producers use acks=all.
+    #[serde(default)]
+    pub(crate) commit_waits: Vec<(i32, f64)>,
+    /// The id of each broker that the controller has named as slow, and the cause.
+    #[serde(default)]
+    pub(crate) slow_brokers: Vec<(i32, String)>,
+}
+
+/// The CPU limit of a broker's container or service.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct CpuQuotaLoad {
+    pub(crate) broker: i32,
+    pub(crate) cpus: f64,
+    /// The share of the scheduling periods in which the kernel stopped the broker.
+    pub(crate) throttled: f64,
+}
+
+/// The time for which a core's CPU was not available to the brokers or to loadgen.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct LostTime {
+    pub(crate) share: f64,
+    /// A series like `busy_percent`.
+    pub(crate) percent: Vec<Option<u8>>,
 }
 
 impl ClusterLoad {
@@ -191,6 +220,8 @@ impl ClusterLoad {
 pub(crate) struct CoreLoad {
     pub(crate) broker: i32,
     pub(crate) host: IpAddr,
+    /// Identifies the machine, which may have several addresses.
+    pub(crate) boot_id: Option<String>,
     /// The core's index, if it is a shard.
     pub(crate) shard: Option<usize>,
     /// The core's index, if it is a network core.
@@ -198,8 +229,13 @@ pub(crate) struct CoreLoad {
     pub(crate) cpu: Option<usize>,
     /// Without busy-polling.
     pub(crate) busy: f64,
-    /// The load of the whole CPU, with other processes and the kernel. Known only on loadgen's own machine.
+    /// The load of the whole CPU, with other processes and the kernel.
     pub(crate) cpu_busy: Option<f64>,
+    /// The share of the time in which the core had work but waited for its CPU.
+    pub(crate) waiting: Option<f64>,
+    pub(crate) other_programs: Option<LostTime>,
+    /// By the hypervisor.
+    pub(crate) stolen: Option<LostTime>,
     /// The requests of the core's connections.
     pub(crate) received_mb_per_s: f64,
     /// The batches of the core's replicas.
@@ -208,6 +244,11 @@ pub(crate) struct CoreLoad {
 }
 
 impl CoreLoad {
+    /// Returns true for a shard or a network core.
+    pub(crate) fn serves_clients(&self) -> bool {
+        self.shard.or(self.network_core).is_some()
+    }
+
     pub(crate) fn name(&self) -> String {
         let role = match (self.shard, self.network_core) {
             (Some(shard), _) => format!("shard {shard}"),
@@ -277,6 +318,10 @@ pub(crate) enum Resource {
     InFlight,
     Loadgen,
     Quota,
+    OtherPrograms,
+    StolenTime,
+    CpuQuota,
+    SlowReplica,
     OfferedRate,
     Unknown,
 }
@@ -290,7 +335,11 @@ impl Resource {
             Resource::Network => "the network",
             Resource::InFlight => "the requests in flight",
             Resource::Loadgen => "loadgen itself",
-            Resource::Quota => "a quota",
+            Resource::Quota => "a client quota",
+            Resource::OtherPrograms => "other programs",
+            Resource::StolenTime => "stolen time",
+            Resource::CpuQuota => "a CPU quota",
+            Resource::SlowReplica => "a slow replica",
             Resource::OfferedRate => "the offered rate",
             Resource::Unknown => "unknown",
         }

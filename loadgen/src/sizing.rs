@@ -57,7 +57,7 @@ pub(crate) fn max_volume(free_bytes: u64, percent: u64, replication_factor: i16)
 pub(crate) fn load_threads(survey: &Survey, allowed: &BTreeSet<usize>) -> Vec<Option<usize>> {
     let wanted = shards(survey).iter().sum::<usize>().max(1);
     let unpinned = |cpus: usize| vec![None; wanted.min(cpus).max(1)];
-    let is_local = survey.brokers.iter().any(|it| it.broker.address.ip().is_loopback());
+    let is_local = survey.brokers.iter().any(|it| it.is_local);
     if !is_local {
         return unpinned(allowed.len());
     }
@@ -84,7 +84,9 @@ mod tests {
         let cores =
             (0..=shards).map(|cpu| Core { cpu: Some(cpu), is_shard: cpu < shards, ..Core::default() }).collect();
         let broker = Surveyed {
-            broker: Broker::parse(&format!("{host}:9092")).unwrap(),
+            broker: Broker::new(host, 9092),
+            address: format!("{host}:9092").parse().unwrap(),
+            is_local: host == "127.0.0.1",
             round_trip: Duration::ZERO,
             free_bytes: None,
             stats: Some(NodeStats { cores, ..NodeStats::default() }),

@@ -33,7 +33,9 @@ pub(crate) const BUILT_IN: &[(&str, &str)] = built_in![
     "many-partitions",
     "catch-up",
     "fan-out",
-    "transactions"
+    "transactions",
+    "million-100",
+    "million-288"
 ];
 const BUILT_IN_MAX_BYTES: u64 = 2_000_000_000;
 /// Maximum number of producers and consumers in one process.
@@ -220,6 +222,32 @@ impl Workload {
         ensure!(!self.duration.0.is_zero(), "the duration must be above 0");
         ensure!(self.max_bytes == 0 || self.max_bytes >= self.message_size as u64, "maxBytes is less than one record");
         self.producer_settings().validate()
+    }
+
+    /// Reduces the workload to the part of one of `processes`. Each process has topics of its own.
+    pub(crate) fn split(&mut self, processes: u16) -> Result<()> {
+        ensure!(!self.auto_size, "--split needs a workload of a fixed size; omit it, or add --set autoSize=false");
+        let parts = usize::from(processes);
+        let divide = |key: &str, count: usize| -> Result<usize> {
+            ensure!(
+                count.is_multiple_of(parts),
+                "--split {parts} does not divide {key}, which is {count}; change that key with --set"
+            );
+            Ok(count / parts)
+        };
+        if self.topics.is_multiple_of(parts) {
+            self.topics /= parts;
+        } else {
+            self.partitions_per_topic = divide("partitionsPerTopic", self.partitions_per_topic as usize)? as i32;
+            self.producers_per_topic = divide("producersPerTopic", self.producers_per_topic)?;
+            if self.subscriptions_per_topic > 0 {
+                self.consumer_per_subscription = divide("consumerPerSubscription", self.consumer_per_subscription)?;
+            }
+        }
+        self.producer_rate /= f64::from(processes);
+        self.consumer_backlog_size_gb /= f64::from(processes);
+        self.max_bytes = self.max_bytes.div_ceil(processes.into());
+        self.validate()
     }
 
     fn bytes_per_s(&self) -> f64 {
@@ -433,8 +461,21 @@ mod tests {
             let mut workload = Workload::load(name, &[]).unwrap();
             workload.fit_backlog(true);
             assert_eq!(workload.max_bytes, 2_000_000_000, "{name}");
-            assert!(workload.scheduled_bytes() <= Some(workload.max_bytes) && workload.warnings.is_empty(), "{name}");
+            // The benchmarks for servers write their volume only if the user allows it, as their files say.
+            let allowed = if name.starts_with("million") { 400_000_000_000 } else { workload.max_bytes };
+            assert!(workload.scheduled_bytes() <= Some(allowed) && workload.warnings.is_empty(), "{name}");
         }
+    }
+
+    #[test]
+    fn the_parts_of_a_split_workload_add_up_to_the_whole() {
+        let part = |name: &str, processes| {
+            let mut it = Workload::load(name, &[]).unwrap();
+            it.split(processes).map(|()| (it.topics, it.partitions_per_topic, it.producers_per_topic, it.producer_rate))
+        };
+        assert_eq!(part("million-288", 4).unwrap(), (1, 72, 4, 250_000.0));
+        assert_eq!(part("many-partitions", 2).unwrap(), (2, 500, 1, 5_000.0));
+        assert!(part("million-100", 3).unwrap_err().to_string().contains("partitionsPerTopic, which is 100"));
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
@@ -139,6 +140,8 @@ pub fn decode<'q, 'r, R: Request<'q>>(frame: &'r [u8], version: i16, correlation
 
 /// An authenticated connection with negotiated API versions. It is unusable after a network error or a timeout.
 pub struct Connection {
+    /// The address to which the broker's name has led.
+    pub address: SocketAddr,
     /// The write half, for callers that keep several requests in flight.
     pub stream: Stream,
     /// The read half.
@@ -159,10 +162,11 @@ impl Connection {
     /// Connects and logs in, without retries. Uses the security settings and the timeout of `cluster`.
     pub async fn open(io: &Io, broker: &Broker, cluster: &Cluster, client_id: &'static str) -> Result<Connection> {
         let open = async {
-            let stream = io.connect(broker.address).await?;
+            let (stream, address) = broker.connect(io).await?;
             let stream = cluster.security.encrypt(stream, &broker.host).await.context("the TLS handshake failed")?;
             let buffer = BytesMut::with_capacity(READ_BYTES);
             let mut connection = Connection {
+                address,
                 reader: FrameReader { stream: stream.clone(), buffer, max_frame: MAX_HANDSHAKE_FRAME },
                 stream,
                 versions: Versions::default(),

@@ -7,8 +7,8 @@ use wire::protocol::messages::find_coordinator::FindCoordinatorRequest;
 use wire::protocol::{ErrorCode, Request};
 
 use super::connection::Connection;
-use super::error::{check, code_of};
-use super::{Broker, Client};
+use super::error::{check, code_of, within};
+use super::{Broker, Client, REFRESH_TIMEOUT};
 
 /// The key types of FindCoordinator.
 #[derive(Clone, Copy)]
@@ -56,10 +56,12 @@ impl<'a> Coordinator<'a> {
             FindCoordinatorRequest { key: self.key.into(), key_type: self.key_type as i8, ..Default::default() };
         let found = self.client.call_any(&request, |response| {
             check(response.error_code)?;
-            Ok((response.host.into_owned(), response.port))
+            Ok(Broker::new(&response.host, response.port))
         });
-        let (host, port) = found.await?;
-        let mut connection = self.client.connect(&Broker::resolve(&self.client.io, &host, port).await?).await?;
+        // The idle connection may lead to an address that has vanished, so leave time for other brokers.
+        let timeout = REFRESH_TIMEOUT.max(self.client.cluster.timeout / 6);
+        let coordinator = within(&self.client.io, timeout, found).await?;
+        let mut connection = self.client.connect(&coordinator).await?;
         // Leave time for a retry if the coordinator hangs, but allow for the initial delay of a rebalance.
         connection.timeout = (connection.timeout / 2).max(Duration::from_secs(10));
         Ok(connection)

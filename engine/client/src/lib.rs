@@ -7,6 +7,7 @@
 //! [`Connection`]s.
 
 pub mod admin;
+mod cluster;
 pub mod connection;
 mod coordinator;
 pub mod error;
@@ -19,9 +20,7 @@ pub mod transaction;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::net::{SocketAddr, ToSocketAddrs};
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -29,10 +28,10 @@ use engine_runtime::io::local::FifoLock;
 use engine_runtime::io::{Instant, Io};
 use wire::protocol::Request;
 
+pub use cluster::{Broker, Cluster};
 use connection::Connection;
 use error::{is_retriable, within};
 use metadata::Topic;
-use security::Security;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(1);
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
@@ -40,50 +39,6 @@ const MAX_BACKOFF: Duration = Duration::from_millis(100);
 const METADATA_MAX_AGE: Duration = Duration::from_millis(25);
 /// How long a metadata refresh waits for a broker. The next refresh tries another broker.
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A broker's endpoint.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Broker {
-    /// The resolved address to connect to.
-    pub address: SocketAddr,
-    /// The name for which the broker's certificate must be valid.
-    pub(crate) host: Arc<str>,
-}
-
-impl Broker {
-    /// Resolves `HOST:PORT`. Blocks the thread.
-    pub fn parse(name: &str) -> Result<Broker> {
-        let addresses = name.to_socket_addrs();
-        let addresses =
-            addresses.with_context(|| format!("cannot resolve broker address {name:?} (expected HOST:PORT)"))?;
-        Broker::prefer_ipv4(name.rsplit_once(':').map_or(name, |(host, _)| host), addresses.collect())
-    }
-
-    /// Resolves a host and a port without blocking the thread.
-    pub async fn resolve(io: &Io, host: &str, port: i32) -> Result<Broker> {
-        let host = host.trim_matches(['[', ']']);
-        let name = if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-        let addresses = io.resolve(&name).await;
-        Broker::prefer_ipv4(host, addresses.with_context(|| format!("cannot resolve the address {name}"))?)
-    }
-
-    fn prefer_ipv4(host: &str, addresses: Vec<SocketAddr>) -> Result<Broker> {
-        let address = addresses.into_iter().min_by_key(SocketAddr::is_ipv6);
-        let address = address.with_context(|| format!("{host:?} resolves to no address"))?;
-        Ok(Broker { address, host: host.trim_matches(['[', ']']).into() })
-    }
-}
-
-/// The addresses and credentials of a cluster.
-#[derive(Clone)]
-pub struct Cluster {
-    /// Never empty.
-    pub brokers: Vec<Broker>,
-    /// The TLS and SASL settings of all connections.
-    pub security: Arc<Security>,
-    /// How long an operation may take, including its retries.
-    pub timeout: Duration,
-}
 
 /// The time and the result of a metadata refresh.
 type Refresh = (Instant, Option<Rc<Topic>>);
@@ -96,7 +51,8 @@ pub struct Client {
     pub cluster: Cluster,
     /// An idle connection, for requests that any broker can handle.
     idle: Cell<Option<Connection>>,
-    next_broker: Cell<usize>,
+    /// The server of the latest attempt to open such a connection.
+    last_tried: Cell<Option<Broker>>,
     refreshing: FifoLock,
     refreshed: RefCell<BTreeMap<String, Refresh>>,
 }
@@ -104,14 +60,14 @@ pub struct Client {
 impl Client {
     /// Creates a client. It connects only when it has a request to send.
     pub fn new(io: Io, cluster: Cluster) -> Rc<Client> {
-        let (idle, next_broker, refreshing, refreshed) = Default::default();
-        Rc::new(Client { io, cluster, idle, next_broker, refreshing, refreshed })
+        let (idle, last_tried, refreshing, refreshed) = Default::default();
+        Rc::new(Client { io, cluster, idle, last_tried, refreshing, refreshed })
     }
 
     /// Opens an authenticated connection, without retries.
     pub async fn connect(&self, broker: &Broker) -> Result<Connection> {
         let opened = Box::pin(Connection::open(&self.io, broker, &self.cluster, connection::CLIENT_ID)).await;
-        opened.with_context(|| format!("cannot connect to {}", broker.address))
+        opened.with_context(|| format!("cannot connect to {broker}"))
     }
 
     /// Sends a request to any broker, once. After an error, the next call uses another broker.
@@ -123,8 +79,12 @@ impl Client {
         let mut connection = match self.idle.take() {
             Some(connection) => connection,
             None => {
-                let next = self.next_broker.replace(self.next_broker.get() + 1);
-                self.connect(&self.cluster.brokers[next % self.cluster.brokers.len()]).await?
+                let server = self.cluster.server_after(self.last_tried.take().as_ref());
+                let server = server.context("there is no bootstrap server")?;
+                self.last_tried.set(Some(server.clone()));
+                let connection = self.connect(&server).await?;
+                self.cluster.discovered().reachable = Some(server);
+                connection
             }
         };
         let value = connection.call(request, read).await?;

@@ -63,9 +63,9 @@ pub async fn fetch(client: &Client, topics: &[String]) -> Result<Metadata> {
     let request =
         MetadataRequest { topics: Some(topics.collect()), allow_auto_topic_creation: false, ..Default::default() };
     let response = client.call_any(&request, |response| Ok(response.into_static())).await?;
-    let mut brokers = BTreeMap::new();
-    for broker in response.brokers.iter() {
-        brokers.insert(broker.node_id, Broker::resolve(&client.io, &broker.host, broker.port).await?);
+    let brokers = BTreeMap::from_iter(response.brokers.iter().map(|it| (it.node_id, Broker::new(&it.host, it.port))));
+    if !brokers.is_empty() {
+        client.cluster.discovered().advertised.clone_from(&brokers);
     }
     let mut topics = Vec::new();
     for topic in response.topics.iter() {
@@ -82,7 +82,7 @@ pub async fn fetch(client: &Client, topics: &[String]) -> Result<Metadata> {
 /// Returns the cluster's brokers. Tries each bootstrap address once, so that a wrong address is reported promptly.
 pub async fn discover(client: &Client) -> Result<Vec<Broker>> {
     let mut result = fetch(client, &[]).await;
-    for _ in 1..client.cluster.brokers.len() {
+    for _ in 1..client.cluster.bootstrap.len() {
         if result.as_ref().is_err_and(is_retriable) {
             result = fetch(client, &[]).await;
         }

@@ -2,6 +2,7 @@
 //!
 //! Invariants: every connection has found the mirror's cluster id (M1). Every wait for the source has a time limit.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use anyhow::{Context, Error, Result, anyhow, ensure};
 use bytes::Bytes;
 use engine_client::connection::{Connection, decode};
-use engine_client::error::{check, code_of, within};
+use engine_client::error::{check, code_of, is_retriable, within};
 use engine_client::{Broker, Cluster};
 use engine_control::controller::topics::check_name;
 use wire::protocol::decoder::MAX_ELEMENTS;
@@ -44,6 +45,8 @@ const METADATA_ENTRY_BYTES: usize = 160;
 const MAX_NAME_BYTES: usize = 255;
 /// The length to which a description of a problem is cut, in bytes.
 const MAX_PROBLEM_BYTES: usize = 400;
+/// The most entries of [`Fallbacks::brokers`].
+const MAX_FALLBACKS: usize = 8;
 /// The most topics that one Metadata request names.
 const MAX_TOPICS_PER_REQUEST: usize = 500;
 
@@ -153,17 +156,48 @@ fn answers<'r, T: Copy>(queries: &[Query<'_>], entries: impl Iterator<Item = (&'
     answers
 }
 
+/// The brokers to ask while no bootstrap server is reachable.
+#[derive(Default)]
+struct Fallbacks {
+    /// The bootstrap servers that have led to the brokers. The brokers must not hide a mistake in a new list.
+    bootstrap: Vec<(String, u16)>,
+    /// Advertised brokers that are not bootstrap servers.
+    brokers: Vec<Address>,
+}
+
+impl Fallbacks {
+    fn new(bootstrap: &[(String, u16)], advertised: impl Iterator<Item = Address>) -> Fallbacks {
+        let is_listed =
+            |it: &Address| bootstrap.iter().any(|(host, port)| **host == *it.host && i32::from(*port) == it.port);
+        let brokers = advertised.filter(|it| !is_listed(it)).take(MAX_FALLBACKS).collect();
+        Fallbacks { bootstrap: bootstrap.to_vec(), brokers }
+    }
+
+    /// Returns the brokers in turn. One per attempt keeps the report of an unreachable source prompt.
+    fn choose(&mut self, bootstrap: &[(String, u16)]) -> Option<Address> {
+        let broker = self.brokers.first().filter(|_| self.bootstrap == bootstrap)?.clone();
+        self.brokers.rotate_left(1);
+        Some(broker)
+    }
+}
+
 /// Opens connections to the source of one mirror.
 pub(super) struct Source {
     mirroring: Rc<Mirroring>,
     name: String,
     /// `None` only while the mirror is being created.
     cluster_id: Option<String>,
+    fallbacks: RefCell<Fallbacks>,
 }
 
 impl Source {
     pub(super) fn new(mirroring: &Rc<Mirroring>, name: &str, cluster_id: Option<&str>) -> Source {
-        Source { mirroring: mirroring.clone(), name: name.to_owned(), cluster_id: cluster_id.map(str::to_owned) }
+        Source {
+            mirroring: mirroring.clone(),
+            name: name.to_owned(),
+            cluster_id: cluster_id.map(str::to_owned),
+            fallbacks: RefCell::default(),
+        }
     }
 
     async fn config(&self) -> Result<SourceConfig> {
@@ -181,7 +215,8 @@ impl Source {
         self.open(address, &self.config().await?).await
     }
 
-    /// Connects to any of the bootstrap servers. If all fail, the error is that of the first in the file.
+    /// Connects to any of the bootstrap servers, or else to a broker that the source has advertised. If all fail, the
+    /// error is that of the first server in the file.
     pub(super) async fn bootstrap(&self) -> Result<SourceConnection> {
         let config = self.config().await?;
         let count = config.bootstrap.len();
@@ -194,6 +229,12 @@ impl Source {
                 Err(error) => drop(errors.insert(index, error)),
             }
         }
+        let fallback = self.fallbacks.borrow_mut().choose(&config.bootstrap);
+        if let Some(address) = fallback.filter(|_| errors.values().all(is_retriable))
+            && let Ok(connection) = self.open(&address, &config).await
+        {
+            return Ok(connection);
+        }
         Err(errors.pop_first().expect("a source has a bootstrap server").1)
     }
 
@@ -202,8 +243,8 @@ impl Source {
         let mut charge = self.mirroring.memory.empty_state();
         self.mirroring.memory.grow(&mut charge, CONNECTION_BYTES, "brokers")?;
         let open = async {
-            let broker = within(io, TIMEOUT, Broker::resolve(io, &address.host, address.port)).await?;
-            let cluster = Cluster { brokers: Vec::new(), security: config.security.clone(), timeout: TIMEOUT };
+            let broker = Broker::new(&address.host, address.port);
+            let cluster = Cluster::new(BTreeSet::new(), config.security.clone(), TIMEOUT);
             let inner = Box::pin(Connection::open(io, &broker, &cluster, CLIENT_ID)).await?;
             let mut connection = SourceConnection {
                 mirroring: self.mirroring.clone(),
@@ -213,12 +254,16 @@ impl Source {
                 _charge: charge,
             };
             let request = MetadataRequest { topics: Some(Vec::new()), ..Default::default() };
-            let found =
-                connection.call(&request, i16::MAX, |response| Ok(response.cluster_id.map(|id| id.to_string())));
-            let found = found.await?.filter(|id| is_plain_name(id)).context("it reports no valid cluster id")?;
+            let found = connection.call(&request, i16::MAX, |response| {
+                let advertised = response.brokers.iter().filter_map(|it| Address::new(&it.host, it.port).ok());
+                Ok((response.cluster_id.as_deref().map(str::to_owned), Fallbacks::new(&config.bootstrap, advertised)))
+            });
+            let (found, fallbacks) = found.await?;
+            let found = found.filter(|id| is_plain_name(id)).context("it reports no valid cluster id")?;
             let expected = self.cluster_id.as_deref().unwrap_or(&found);
             ensure!(found == expected, "it belongs to the cluster {found}, but the mirror's source is {expected}");
             connection.cluster_id = found;
+            self.fallbacks.replace(fallbacks);
             Ok::<_, Error>(connection)
         };
         open.await.with_context(|| format!("cannot use the source's broker at {address}"))
@@ -430,5 +475,21 @@ impl SourceConnection {
             Ok(answers(queries, entries))
         });
         read.await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_brokers_stand_in_for_the_bootstrap_servers_that_led_to_them() {
+        let address = |host: &str| Address::new(host, 1).unwrap();
+        let bootstrap = [("a".to_owned(), 1)];
+        let mut fallbacks = Fallbacks::new(&bootstrap, ["a", "b", "c"].into_iter().map(address));
+        for host in ["b", "c", "b"] {
+            assert_eq!(fallbacks.choose(&bootstrap), Some(address(host)));
+        }
+        assert_eq!(fallbacks.choose(&[("typo".to_owned(), 1)]), None);
     }
 }

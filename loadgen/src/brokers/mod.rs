@@ -1,11 +1,13 @@
 //! Learns about the brokers through their client ports: before a run in a [`Survey`], and during it from samples of
 //! their [`stats`], which [`usage`] turns into the load of each core and disk. Only Corelog has these statistics.
 
+pub(crate) mod contention;
 pub(crate) mod stats;
 pub(crate) mod usage;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -15,6 +17,7 @@ use engine_client::{Broker, Client, admin};
 use engine_runtime::io::Class;
 use wire::protocol::ErrorCode;
 
+use crate::host;
 use crate::units::{cpu_list, plural};
 use stats::NodeStats;
 
@@ -35,6 +38,10 @@ pub(crate) struct Survey {
 #[derive(Clone)]
 pub(crate) struct Surveyed {
     pub(crate) broker: Broker,
+    /// The address at the time of the survey.
+    pub(crate) address: SocketAddr,
+    /// Whether the broker runs on loadgen's machine, possibly in a container.
+    pub(crate) is_local: bool,
     /// The time of a small request on an open connection.
     pub(crate) round_trip: Duration,
     /// The free space of the fullest log directory.
@@ -43,11 +50,12 @@ pub(crate) struct Surveyed {
 }
 
 impl Survey {
-    /// Contacts each of `brokers` at its advertised address.
+    /// Contacts each broker at its advertised address.
     ///
     /// # Errors
     /// If no broker can be reached there.
-    pub(crate) async fn take(client: &Client, brokers: &[Broker]) -> Result<Survey> {
+    pub(crate) async fn take(client: &Client) -> Result<Survey> {
+        let brokers = BTreeSet::from_iter(client.cluster.brokers().into_values());
         let io = &client.io;
         let client = Client::new(io.clone(), client.cluster.clone());
         let results = Rc::new(RefCell::new(BTreeMap::new()));
@@ -59,9 +67,8 @@ impl Survey {
                 results.borrow_mut().insert(broker, result);
             });
         }
-        let distinct = BTreeSet::from_iter(brokers);
         let mut deadline = None;
-        while results.borrow().len() < distinct.len() && deadline.is_none_or(|deadline| io.now() < deadline) {
+        while results.borrow().len() < brokers.len() && deadline.is_none_or(|deadline| io.now() < deadline) {
             if results.borrow().values().any(Result::is_ok) {
                 deadline.get_or_insert(io.now() + STRAGGLER_TIMEOUT);
             }
@@ -70,7 +77,7 @@ impl Survey {
         let mut survey = Survey::default();
         let mut results = results.take();
         let is_unreachable = results.values().all(Result::is_err);
-        for broker in distinct {
+        for broker in &brokers {
             let reason = match results.remove(broker) {
                 Some(Ok((surveyed, note))) => {
                     survey.brokers.push(surveyed);
@@ -78,7 +85,7 @@ impl Survey {
                     continue;
                 }
                 Some(Err(error)) => format!("{error:#}"),
-                None => format!("{} does not respond", broker.address),
+                None => format!("{broker} does not respond"),
             };
             let text = format!(
                 "{reason}. The cluster gave this as a broker's advertised address; if that broker is running, correct its \
@@ -104,7 +111,7 @@ impl Survey {
 
     /// Returns the CPUs of this machine to which cores of Corelog are pinned: only those that serve clients, or all.
     pub(crate) fn local_cpus(&self, only_shards: bool) -> BTreeSet<usize> {
-        let local = self.with_stats().filter(|(it, _)| it.broker.address.ip().is_loopback());
+        let local = self.with_stats().filter(|(it, _)| it.is_local);
         let cores = local.flat_map(|(_, stats)| &stats.cores);
         cores.filter(|core| core.is_shard || core.is_network || !only_shards).filter_map(|core| core.cpu).collect()
     }
@@ -148,12 +155,16 @@ async fn ask(client: &Client, broker: &Broker) -> Result<(Surveyed, Option<Strin
     let is_corelog = stats::is_corelog(&mut connection).await.unwrap_or(false);
     let round_trip = client.io.now().since(asked_at);
     let free_bytes = admin::min_free_bytes(&mut connection).await.ok().flatten();
-    let mut surveyed = Surveyed { broker: broker.clone(), round_trip, free_bytes, stats: None };
+    let address = connection.address;
+    let is_local = address.ip().is_loopback();
+    let mut surveyed = Surveyed { broker: broker.clone(), address, is_local, round_trip, free_bytes, stats: None };
     if !is_corelog {
         return Ok((surveyed, None));
     }
     let reason = match stats::request(&mut connection).await.and_then(|body| NodeStats::parse(&body)) {
         Ok(stats) => {
+            let boot_ids = stats.cpu_times.as_ref().zip(host::boot_id());
+            surveyed.is_local = boot_ids.map_or(is_local, |(times, own)| times.boot_id == own);
             surveyed.stats = Some(stats);
             return Ok((surveyed, None));
         }

@@ -22,6 +22,56 @@ pub(crate) struct NodeStats {
     pub(crate) cores: Vec<Core>,
     pub(crate) disks: Vec<Disk>,
     pub(crate) produce_latency: Latencies,
+    pub(crate) cpu_times: Option<CpuTimes>,
+    #[serde(default)]
+    pub(crate) followers: Vec<Follower>,
+    #[serde(default)]
+    pub(crate) slow_brokers: Vec<SlowBroker>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+pub(crate) struct CpuTimes {
+    pub(crate) boot_id: String,
+    pub(crate) uptime_us: u64,
+    pub(crate) process_us: u64,
+    pub(crate) threads: Vec<Thread>,
+    pub(crate) cpus: Vec<Cpu>,
+    pub(crate) quotas: Vec<CpuQuota>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+pub(crate) struct Thread {
+    pub(crate) running_us: u64,
+    pub(crate) waiting_us: u64,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+pub(crate) struct Cpu {
+    pub(crate) cpu: usize,
+    pub(crate) is_used: bool,
+    pub(crate) programs_us: u64,
+    pub(crate) idle_us: u64,
+    pub(crate) stolen_us: u64,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+pub(crate) struct CpuQuota {
+    pub(crate) millicpus: u64,
+    pub(crate) periods: u64,
+    pub(crate) throttled_periods: u64,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+pub(crate) struct Follower {
+    pub(crate) node_id: i32,
+    pub(crate) sent_bytes: u64,
+    pub(crate) waited_us: Vec<u64>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+pub(crate) struct SlowBroker {
+    pub(crate) node_id: i32,
+    pub(crate) cause: String,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -82,7 +132,7 @@ pub(crate) async fn is_corelog(connection: &mut Connection) -> Result<bool> {
 
 /// Returns the statistics as JSON, without any topics or clients.
 pub(crate) async fn request(connection: &mut Connection) -> Result<Vec<u8>> {
-    connection.send(&CorelogNodeStatsRequest { body: b"{}"[..].into() }, 0).await?;
+    connection.send(&CorelogNodeStatsRequest { body: br#"{"with_cpu_times":true}"#[..].into() }, 0).await?;
     let frame = connection.receive().await?;
     let response = decode::<CorelogNodeStatsRequest<'_>>(&frame, 0, connection.correlation_id)?;
     check_with_message(response.error_code, response.error_message.as_deref())?;
@@ -98,5 +148,8 @@ mod tests {
         let golden = include_str!("../../../engine/golden/v1/api-node-stats.txt");
         let stats = NodeStats::parse(golden.lines().last().unwrap().as_bytes()).unwrap();
         assert_eq!((stats.cores.len(), stats.disks.len()), (1, 1));
+        let golden = include_str!("../../../engine/golden/v2/api-node-stats.txt");
+        let stats = NodeStats::parse(golden.lines().last().unwrap().as_bytes()).unwrap();
+        assert_eq!((stats.cpu_times.unwrap().quotas.len(), stats.followers.len(), stats.slow_brokers.len()), (1, 1, 1));
     }
 }

@@ -82,7 +82,17 @@ fn merge(mut runs: Vec<RunResult>) -> Result<RunResult> {
     if overlap < MIN_OVERLAP {
         merged.caveats.push(format!("the runs overlapped for only {} of their time; see --start-at", percent(overlap)));
     }
-    let note = format!("{} processes; the other lines describe the first", merged.ids.len());
+    let processes = merged.ids.len();
+    let parts = merged.setup.settings.get("split").and_then(|parts| parts.as_u64());
+    if let Some(parts) = parts.filter(|parts| *parts != processes as u64) {
+        merged.caveats.push(format!("the workload was split into {parts} parts, but {processes} results were merged"));
+    }
+    let rate =
+        measured.offered_records_per_s.map(|rate| format!(" and {} records/s", number(rate))).unwrap_or_default();
+    let note = format!(
+        "{processes} processes with {} partitions{rate} in all; the other lines describe one",
+        merged.setup.partitions
+    );
     merged.setup.overview.retain(|(label, _)| label != "merged");
     merged.setup.overview.insert(0, ("merged".into(), note));
     merged.setup.environment.retain(|(label, _)| label != "processes");
@@ -130,6 +140,7 @@ fn add(sum: &mut Measurements, more: Measurements) {
     sum.loadgen_busy = sum.loadgen_busy.max(more.loadgen_busy);
     sum.may_have_duplicates |= more.may_have_duplicates;
     sum.retried_batches = sum.retried_batches.saturating_add(more.retried_batches);
+    sum.unacknowledged_records = sum.unacknowledged_records.saturating_add(more.unacknowledged_records);
     sum.transactions = sum.transactions.saturating_add(more.transactions);
     sum.offered_records_per_s = sum.offered_records_per_s.zip(more.offered_records_per_s).map(|(a, b)| a + b);
     if let (Some(own), Some(more)) = (&mut sum.own_cpu, more.own_cpu) {
@@ -144,6 +155,15 @@ fn add(sum: &mut Measurements, more: Measurements) {
         to_s: gap.to_s + shift_s,
         ..gap
     }));
+    // A stall that several processes saw is one gap.
+    sum.gaps.sort_by(|a, b| a.from_s.total_cmp(&b.from_s));
+    sum.gaps.dedup_by(|later, earlier| {
+        let overlaps = later.from_s <= earlier.to_s;
+        if overlaps {
+            earlier.to_s = earlier.to_s.max(later.to_s);
+        }
+        overlaps
+    });
     sum.series = add_rows(std::mem::take(&mut sum.series), more.series, shift_s);
     sum.timeline.clear();
 }

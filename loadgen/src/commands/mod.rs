@@ -51,6 +51,8 @@ pub(crate) fn list(name: Option<&str>) -> Result<Status> {
 /// The cluster under test.
 struct Connected {
     cluster: Cluster,
+    /// The number of brokers at the start.
+    brokers: usize,
     survey: Survey,
     /// The bootstrap addresses, and the context that they come from.
     name: String,
@@ -59,22 +61,17 @@ struct Connected {
 /// Logs in, and finds and surveys all brokers.
 fn connect(args: &ConnectionArgs) -> Result<Connected> {
     let target = args.cluster.resolve().map_err(Error::msg)?;
-    let bootstrap = Cluster {
-        brokers: target.bootstrap.iter().map(|address| Broker::parse(address)).collect::<Result<_>>()?,
-        security: args.security.load(target.credentials)?.into(),
-        timeout: Duration::from_secs_f64(args.timeout),
-    };
+    let bootstrap = target.bootstrap.iter().map(|address| Broker::parse(address)).collect::<Result<_>>()?;
+    let security = args.security.load(target.credentials)?.into();
+    let cluster = Cluster::new(bootstrap, security, Duration::from_secs_f64(args.timeout));
     let brokers =
-        with_client(&bootstrap, async |client| load::interruptible(client, metadata::discover(client)).await)?;
-    let cluster = Cluster { brokers, ..bootstrap };
+        with_client(&cluster, async |client| load::interruptible(client, metadata::discover(client)).await)?.len();
     let context = target.context.map(|name| format!(" (context {name})")).unwrap_or_default();
-    Ok(Connected { survey: survey(&cluster)?, cluster, name: target.bootstrap.join(",") + &context })
+    Ok(Connected { survey: survey(&cluster)?, cluster, brokers, name: target.bootstrap.join(",") + &context })
 }
 
 fn survey(cluster: &Cluster) -> Result<Survey> {
-    with_client(cluster, async |client| {
-        load::interruptible(client, Survey::take(client, &client.cluster.brokers)).await
-    })
+    with_client(cluster, async |client| load::interruptible(client, Survey::take(client)).await)
 }
 
 /// Rejects a `--start-at` that has passed, or is too distant for idle connections to stay open.
@@ -176,7 +173,7 @@ fn save_histograms(run: &RunResult, args: &ReportArgs) -> Result<()> {
 
 /// Describes the cluster and the load threads. The caller adds the topics, the clients and the settings.
 fn describe(command: &str, name: &str, target: &Connected, plan: &Plan, replication_factor: usize) -> Setup {
-    let brokers = plan.cluster.brokers.len();
+    let brokers = target.brokers;
     let protocol = plan.cluster.security.protocol();
     let pinned: Option<Vec<usize>> = plan.cpus.iter().copied().collect();
     let threads = plural(plan.cpus.len(), "load thread");

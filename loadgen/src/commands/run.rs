@@ -57,6 +57,7 @@ pub(super) fn load_workload(source: &str, args: &RunArgs) -> Result<Workload> {
         workload.warmup.0 = workload.warmup.0.min(workload.duration.0 / 4);
     }
     workload.topic_config.extend(args.topic_config.iter().map(|(name, value)| (name.clone(), Scalar(value.clone()))));
+    args.split.map_or(Ok(()), |processes| workload.split(processes))?;
     Ok(workload)
 }
 
@@ -73,10 +74,9 @@ impl<'a> Runner<'a> {
         super::check_start_time(args.start_at)?;
         let target = super::connect(&args.connection)?;
         let mut broker_pids = args.cpus.broker_pid.clone();
-        if broker_pids.is_empty() {
-            // The CPU time of only some brokers would mislead.
-            let all: Option<_> =
-                target.cluster.brokers.iter().map(|broker| host::find_broker(broker.address)).collect();
+        // The CPU time of only some brokers would mislead.
+        if broker_pids.is_empty() && target.survey.brokers.len() == target.brokers {
+            let all: Option<_> = target.survey.brokers.iter().map(|broker| host::find_broker(broker.address)).collect();
             broker_pids = all.unwrap_or_default();
         }
         Ok(Runner { args, target, broker_pids })
@@ -123,7 +123,7 @@ impl<'a> Runner<'a> {
     }
 
     fn topic_settings(&self, workload: &Workload) -> TopicSettings {
-        let default = self.target.cluster.brokers.len().min(DEFAULT_REPLICATION_FACTOR) as i16;
+        let default = self.target.brokers.min(DEFAULT_REPLICATION_FACTOR) as i16;
         TopicSettings {
             partitions: workload.partitions_per_topic,
             replication_factor: workload.replication_factor.unwrap_or(default),
@@ -146,6 +146,7 @@ impl<'a> Runner<'a> {
         setup.overview.push(("volume".into(), describe_volume(workload, &share.unwrap_or_default())));
         setup.warnings.extend(workload.warnings.iter().cloned());
         let mut settings = workload.to_keys();
+        settings.extend(self.args.split.map(|processes| ("split".to_owned(), processes.into())));
         if self.sizes_volume(workload) {
             // The free space differs from run to run, which is no difference between their settings.
             settings["maxBytes"] = "auto".into();

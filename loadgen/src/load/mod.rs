@@ -66,8 +66,12 @@ pub(crate) struct Plan {
 impl Plan {
     /// Returns the CPUs on which both a load thread and a shard of a local broker may run.
     pub(crate) fn shared_cpus(&self) -> BTreeSet<usize> {
-        let own = self.cpus.iter().copied().collect::<Option<_>>().unwrap_or_else(host::allowed_cpus);
-        &own & &self.survey.local_cpus(true)
+        &self.own_cpus() & &self.survey.local_cpus(true)
+    }
+
+    /// Returns the CPUs on which a load thread may run.
+    fn own_cpus(&self) -> BTreeSet<usize> {
+        self.cpus.iter().copied().collect::<Option<_>>().unwrap_or_else(host::allowed_cpus)
     }
 }
 

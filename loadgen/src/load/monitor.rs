@@ -13,6 +13,7 @@ use super::overload::Backlog;
 use super::sampler::Sampler;
 use super::shared::Shared;
 use super::{Plan, THREAD_NAME, lock};
+use crate::brokers::contention::OwnLoad;
 use crate::host::{self, Activity};
 use crate::report::progress::Progress;
 use crate::result::{CatchUp, ClusterLoad, LinkLoad, Measurements};
@@ -83,8 +84,10 @@ impl Monitor<'_> {
         monitor.finish_consuming().await;
         shared.stop_consumers.set();
         let mut result = monitor.conclude(overload, busy);
-        result.cluster = observer.finish(result.warmup_s..load_s).await;
-        result.cluster.iter_mut().for_each(|cluster| add_local_load(cluster, &shared.plan, &activity));
+        let cores = result.own_cpu.as_ref().map_or(0.0, |cpu| cpu.seconds / (load_s - result.warmup_s).max(0.1));
+        let own = OwnLoad { boot_id: host::boot_id(), cpus: shared.plan.own_cpus(), cores };
+        result.cluster = observer.finish(&own, result.warmup_s..load_s).await;
+        result.cluster.iter_mut().for_each(|cluster| add_plan(cluster, &shared.plan));
         result.link = fullest_link(&shared.plan, &activity, load_s);
         let deadline = io.now() + STOP_TIMEOUT;
         while !shared.consumers.is_done() && io.now() < deadline {
@@ -129,7 +132,7 @@ impl Monitor<'_> {
         !self.is_stopping() || now < *self.deadline.get_or_insert(now + STOP_TIMEOUT)
     }
 
-    /// Returns the total duration of the failovers until `now`. A gap is known only once it has ended, but it includes
+    /// Returns the total duration of the failovers until `now`. A gap is known only after a while, but it includes
     /// the time before the clients noticed the failure.
     fn failover_seconds(&mut self, now: Instant) -> f64 {
         let (waited, polled) = &mut self.leaderless;
@@ -216,6 +219,13 @@ impl Monitor<'_> {
 
     fn conclude(self, overload: Option<Overload>, busy: f64) -> Measurements {
         let (shared, plan) = (self.shared, &self.shared.plan);
+        // The backlog of a run that an error has stopped says nothing about the cluster's capacity.
+        let overload = overload.filter(|_| !shared.aborted.is_set());
+        let gaps = lock(&shared.gaps).clone();
+        let unacknowledged =
+            shared.gauges.iter().map(|gauge| gauge.unacknowledged.load(Relaxed)).fold(0, u64::saturating_add);
+        // Ctrl-C discards the records that linger, which is no fault of the cluster.
+        let is_disturbed = shared.aborted.is_set() || overload.is_some() || !gaps.is_empty();
         let is_measured = self.sampler.is_measuring();
         let result = self.sampler.finish();
         // CPU time is the fallback for kernels without scheduler statistics. A spinning thread always looks busy.
@@ -249,7 +259,8 @@ impl Monitor<'_> {
             loadgen_busy: busy,
             loadgen_saturated,
             interrupted: shared.interrupted.is_set(),
-            gaps: lock(&shared.gaps).clone(),
+            gaps,
+            unacknowledged_records: if is_disturbed { unacknowledged } else { 0 },
             retried_batches: shared.retried_batches.load(Relaxed),
             may_have_duplicates: shared.retried_batches.load(Relaxed) > 0 && !plan.producers[0].settings.idempotent,
             transactions: shared.transactions.load(Relaxed),
@@ -283,18 +294,18 @@ fn start_time(io: &Io, shared: &Shared) -> Instant {
     io.now() + if is_scheduled { time_until_start(io, &shared.plan) } else { START_DELAY }
 }
 
-/// Adds what only loadgen's machine knows about the brokers. `activity` is from before and after the load.
-fn add_local_load(cluster: &mut ClusterLoad, plan: &Plan, [before, after]: &[Activity; 2]) {
+/// Adds the facts that the brokers do not know.
+fn add_plan(cluster: &mut ClusterLoad, plan: &Plan) {
     let round_trip = plan.survey.brokers.iter().map(|broker| broker.round_trip).max().unwrap_or_default();
     cluster.round_trip_ms = round_trip.as_secs_f64() * 1e3;
     cluster.shares_cpus = !plan.shared_cpus().is_empty();
-    for core in cluster.cores.iter_mut().filter(|core| core.host.is_loopback()) {
-        core.cpu_busy = core.cpu.and_then(|cpu| after.cpu_busy(before, cpu));
+    if plan.producers.iter().all(|job| job.settings.acks >= 0) {
+        cluster.commit_waits.clear();
     }
 }
 
 fn fullest_link(plan: &Plan, [before, after]: &[Activity; 2], seconds: f64) -> Option<LinkLoad> {
-    let is_remote = plan.cluster.brokers.iter().any(|broker| !broker.address.ip().is_loopback());
+    let is_remote = plan.survey.brokers.iter().any(|broker| !broker.address.ip().is_loopback());
     let links = after.traffic(before).into_iter().filter(|_| is_remote && seconds > 0.0);
     let links = links.map(|(interface, bytes, speed)| LinkLoad {
         interface,

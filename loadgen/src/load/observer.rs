@@ -4,14 +4,19 @@
 //! totals, so a long run can drop every second sample and lose only detail.
 
 use std::cell::{Cell, RefCell};
+use std::net::IpAddr;
 use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_client::{Broker, Client};
+use engine_client::connection::Connection;
+use engine_client::error::within;
+use engine_client::{Broker, Client, metadata};
 use engine_runtime::io::{Class, Instant, Io};
 
 use super::{CHECK_INTERVAL, Plan};
+use crate::brokers::Surveyed;
+use crate::brokers::contention::OwnLoad;
 use crate::brokers::stats::{self, NodeStats};
 use crate::brokers::usage::{self, Samples};
 use crate::result::ClusterLoad;
@@ -22,6 +27,8 @@ const MIN_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_INTERVAL: Duration = Duration::from_secs(1);
 /// The most samples that are kept of one broker.
 const MAX_SAMPLES: usize = 240;
+/// How long a broker may take to respond before the observer looks for it again.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the report waits for the last samples.
 const LAST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -31,7 +38,10 @@ pub(super) struct Observer {
 }
 
 struct Observed {
+    node_id: i32,
+    /// The name and the address before the run.
     broker: Broker,
+    host: IpAddr,
     /// The time of each response in seconds since the start, and its body.
     responses: RefCell<Vec<(f64, Vec<u8>)>>,
     /// The next sample is the last.
@@ -44,13 +54,20 @@ impl Observer {
     pub(super) fn start(io: &Io, plan: &Plan, start: Instant) -> Observer {
         let client = Client::new(io.clone(), plan.cluster.clone());
         let interval = ((plan.warmup + plan.duration) / TYPICAL_SAMPLES).clamp(MIN_INTERVAL, MAX_INTERVAL);
-        let observe = |broker: &Broker| {
+        let observe = |(it, stats): (&Surveyed, &NodeStats)| {
             let (responses, is_stopping, is_done) = Default::default();
-            let observed = Rc::new(Observed { broker: broker.clone(), responses, is_stopping, is_done });
+            let observed = Rc::new(Observed {
+                node_id: stats.node_id,
+                broker: it.broker.clone(),
+                host: it.address.ip(),
+                responses,
+                is_stopping,
+                is_done,
+            });
             io.spawn(Class::Foreground, observed.clone().sample(client.clone(), start, interval));
             observed
         };
-        Observer { io: io.clone(), brokers: plan.survey.with_stats().map(|(it, _)| observe(&it.broker)).collect() }
+        Observer { io: io.clone(), brokers: plan.survey.with_stats().map(observe).collect() }
     }
 
     /// Takes a last sample of each broker.
@@ -59,7 +76,7 @@ impl Observer {
     }
 
     /// Returns the load during `measured`, which is in seconds since the start.
-    pub(super) async fn finish(self, measured: Range<f64>) -> Option<ClusterLoad> {
+    pub(super) async fn finish(self, own: &OwnLoad, measured: Range<f64>) -> Option<ClusterLoad> {
         let deadline = self.io.now() + LAST_SAMPLE_TIMEOUT;
         while !self.brokers.iter().all(|broker| broker.is_done.get()) && self.io.now() < deadline {
             self.io.sleep(CHECK_INTERVAL / 5).await;
@@ -67,13 +84,24 @@ impl Observer {
         let parse = |observed: &Rc<Observed>| {
             let responses = observed.responses.take().into_iter();
             let taken = responses.filter_map(|(at, body)| Some((at, NodeStats::parse(&body).ok()?))).collect();
-            Samples { host: observed.broker.address.ip(), taken }
+            Samples { host: observed.host, taken }
         };
-        usage::summarize(&Vec::from_iter(self.brokers.iter().map(parse)), measured)
+        usage::summarize(&Vec::from_iter(self.brokers.iter().map(parse)), own, measured)
     }
 }
 
 impl Observed {
+    /// After a failure, updates the list of brokers, because a restarted broker may advertise another address.
+    async fn connect(&self, client: &Client) -> Option<Connection> {
+        let broker = client.cluster.brokers().remove(&self.node_id).unwrap_or_else(|| self.broker.clone());
+        let Ok(mut connection) = within(&client.io, RESPONSE_TIMEOUT, client.connect(&broker)).await else {
+            drop(within(&client.io, RESPONSE_TIMEOUT, metadata::fetch(client, &[])).await);
+            return None;
+        };
+        connection.timeout = RESPONSE_TIMEOUT;
+        Some(connection)
+    }
+
     /// A broker that fails has no samples until it returns. That is no failure of the run.
     async fn sample(self: Rc<Self>, client: Rc<Client>, start: Instant, mut interval: Duration) {
         let io = &client.io;
@@ -85,7 +113,7 @@ impl Observed {
             }
             let is_last = self.is_stopping.get();
             if connection.is_none() {
-                connection = client.connect(&self.broker).await.ok();
+                connection = self.connect(&client).await;
             }
             if let Some(mut open) = connection.take()
                 && let Ok(body) = stats::request(&mut open).await

@@ -75,6 +75,8 @@ pub(super) struct Gauge {
     /// The same, including the records in flight if requests grow with the backlog and could thus hide it.
     pub(crate) backlog_ns: AtomicU64,
     pub(crate) in_flight: AtomicU64,
+    /// The records that are due but not acknowledged, including discarded ones.
+    pub(crate) unacknowledged: AtomicU64,
 }
 
 /// A condition that stays true once it is set.

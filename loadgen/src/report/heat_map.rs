@@ -3,12 +3,13 @@
 
 use serde::Serialize;
 
+use super::chart::round_values;
 use crate::result::{ClusterLoad, SweepResult};
-use crate::units::{number, percent, short};
+use crate::units::{percent, short};
 
 /// The width of the drawing, and of the labels on its left and the means on its right.
 const WIDTH: f64 = 1160.0;
-const LABEL_WIDTH: f64 = 230.0;
+const LABEL_WIDTH: f64 = 280.0;
 const MEAN_WIDTH: f64 = 50.0;
 const AXIS_HEIGHT: f64 = 22.0;
 /// Rows shrink from the first height towards the second, so that the map stays within the third if it can.
@@ -19,6 +20,8 @@ const PREFERRED_HEIGHT: f64 = 640.0;
 const LINE_HEIGHT: f64 = 13.0;
 const MAX_TICKS: usize = 12;
 const MAX_LABEL_CHARS: usize = 36;
+/// Other programs and stolen time get a row if they took this share of a CPU.
+const MIN_SHOWN_LOSS: f64 = 0.1;
 /// The color of an idle, a half busy and a saturated resource. The first is translucent, so it suits both page themes.
 const COLORS: [[f64; 4]; 4] =
     [[47.0, 125.0, 225.0, 0.08], [47.0, 125.0, 225.0, 0.75], [240.0, 160.0, 26.0, 1.0], [214.0, 45.0, 52.0, 1.0]];
@@ -54,9 +57,40 @@ struct HeatRow {
 type Series = (String, Option<f64>, Vec<Option<u8>>);
 
 fn series(load: &ClusterLoad) -> Vec<Series> {
-    let cores = load.cores.iter().map(|core| (core.name(), Some(core.busy), core.busy_percent.clone()));
-    let disks = load.disks.iter().map(|disk| (disk.name(), Some(disk.busy), disk.busy_percent.clone()));
-    cores.chain(disks).collect()
+    let mut all: Vec<Series> = Vec::new();
+    for core in &load.cores {
+        all.push((core.name(), Some(core.busy), core.busy_percent.clone()));
+        let cpu = core.cpu.map(|cpu| format!(" on CPU {cpu}")).unwrap_or_default();
+        for (cause, lost) in [("other programs", &core.other_programs), ("stolen time", &core.stolen)] {
+            let name = format!("broker {}: {cause}{cpu}", core.broker);
+            if let Some(lost) = lost.as_ref().filter(|lost| core.serves_clients() && lost.share >= MIN_SHOWN_LOSS)
+                && all.iter().all(|(known, ..)| *known != name)
+            {
+                all.push((name, Some(lost.share), lost.percent.clone()));
+            }
+        }
+    }
+    all.extend(load.disks.iter().map(|disk| (disk.name(), Some(disk.busy), disk.busy_percent.clone())));
+    all
+}
+
+/// Cuts the middle out of a long name, because the end of a path tells disks apart.
+fn shortened(name: &str) -> String {
+    let chars = Vec::from_iter(name.chars());
+    if chars.len() <= MAX_LABEL_CHARS {
+        return name.to_owned();
+    }
+    let half = MAX_LABEL_CHARS / 2;
+    chars[..half - 1].iter().chain(&['…']).chain(&chars[chars.len() - half..]).collect()
+}
+
+/// Returns round times, each with its position in columns.
+fn time_ticks(columns: usize, column_s: f64) -> Vec<(f64, String)> {
+    let end = columns as f64 * column_s;
+    let min_step = end / (MAX_TICKS - 1) as f64;
+    let step = round_values(min_step, min_step, &[1.0, 2.0, 5.0])[1];
+    let times = (0..MAX_TICKS).map(|index| index as f64 * step).filter(|time| *time <= end);
+    times.map(|time| (time / column_s, format!("{} s", short(time)))).collect()
 }
 
 fn color(percent: u8) -> String {
@@ -72,10 +106,9 @@ impl HeatMap {
     pub(super) fn of_run(title: String, load: &ClusterLoad) -> HeatMap {
         let all = series(load);
         let columns = all.iter().map(|(_, _, cells)| cells.len()).max().unwrap_or(0);
-        let end = |column: usize| (column as f64 + 1.0, format!("{} s", number((column + 1) as f64 * load.column_s)));
         let caption = "The share of the time in which a core ran, or a disk had a durable write in flight. A disk at 100% \
             may still have bandwidth left. The means on the right omit the warm-up.";
-        HeatMap::new(title, caption, all, (0..columns).map(end).collect())
+        HeatMap::new(title, caption, all, columns, time_ticks(columns, load.column_s))
     }
 
     /// Returns `None` if no step has the load of the brokers.
@@ -91,12 +124,18 @@ impl HeatMap {
         let ticks = rates.enumerate().map(|(column, rate)| (column as f64 + 0.5, rate)).collect();
         let caption = "The share of the time in which a core ran, or a disk had a durable write in flight, by offered \
             records per second.";
-        Some(HeatMap::new(title, caption, all, ticks))
+        Some(HeatMap::new(title, caption, all, steps.len(), ticks))
     }
 
-    /// `ticks` has a position in columns and a text for each column.
-    fn new(title: String, caption: &'static str, all: Vec<Series>, ticks: Vec<(f64, String)>) -> HeatMap {
-        let width = (WIDTH - LABEL_WIDTH - MEAN_WIDTH) / ticks.len().max(1) as f64;
+    /// `ticks` has a position in columns and a text for each label.
+    fn new(
+        title: String,
+        caption: &'static str,
+        all: Vec<Series>,
+        columns: usize,
+        ticks: Vec<(f64, String)>,
+    ) -> HeatMap {
+        let width = (WIDTH - LABEL_WIDTH - MEAN_WIDTH) / columns.max(1) as f64;
         let height = (PREFERRED_HEIGHT / all.len() as f64).clamp(MIN_ROW_HEIGHT, MAX_ROW_HEIGHT).floor();
         let left = |column: f64| ((LABEL_WIDTH + column * width) * 10.0).round() / 10.0;
         let rows_per_label = (LINE_HEIGHT / height).ceil() as usize;
@@ -107,11 +146,7 @@ impl HeatMap {
             let is_labelled = (last - index).is_multiple_of(rows_per_label);
             let cell = |(column, busy): (usize, Option<u8>)| Some((left(column as f64), color(busy?), busy?));
             HeatRow {
-                label: if is_labelled {
-                    console::truncate_str(&name, MAX_LABEL_CHARS, "…").into()
-                } else {
-                    String::new()
-                },
+                label: if is_labelled { shortened(&name) } else { String::new() },
                 mean: mean.filter(|_| is_labelled).map(percent).unwrap_or_default(),
                 name,
                 top: index as f64 * height,
@@ -129,5 +164,20 @@ impl HeatMap {
             ticks: ticks.into_iter().skip(step - 1).step_by(step).map(|(column, text)| (left(column), text)).collect(),
             legend: [0, 25, 50, 75, 100].map(|percent| (percent, color(percent))).into(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ticks_are_round_and_labels_keep_both_ends() {
+        let ticks = Vec::from_iter(time_ticks(13, 0.923).into_iter().map(|(_, text)| text));
+        assert_eq!(ticks, ["0 s", "2 s", "4 s", "6 s", "8 s", "10 s"]);
+        assert_eq!(
+            shortened("broker 1 disk /var/lib/containers/volumes/corelog/nvme1"),
+            "broker 1 disk /va…umes/corelog/nvme1"
+        );
     }
 }

@@ -9,7 +9,7 @@ use crate::histogram::Summary;
 use crate::result::{ClusterLoad, Cpu, Limit, Measurements, RunResult, SweepResult, Throughput, per};
 use crate::units::{bytes, count, number, optional, percent, plural};
 
-/// A report lists this many gaps, and counts the others.
+/// A report lists this many of the longest gaps, and counts the others.
 const MAX_LISTED_GAPS: usize = 5;
 /// A scheduling delay below this many milliseconds causes no warning.
 const NEGLIGIBLE_DELAY_MS: f64 = 1.0;
@@ -84,7 +84,9 @@ pub(super) fn facts(run: &RunResult) -> Facts {
         let rate = optional(per(catch_up.bytes as f64 / 1e6, seconds));
         facts.push(("catch-up", format!("{} in {} s, {rate} MB/s", bytes(catch_up.bytes), number(seconds))));
     }
-    for gap in measured.gaps.iter().take(MAX_LISTED_GAPS) {
+    let mut longest = Vec::from_iter(&measured.gaps);
+    longest.sort_by(|a, b| (b.to_s - b.from_s).total_cmp(&(a.to_s - a.from_s)));
+    for gap in longest.into_iter().take(MAX_LISTED_GAPS) {
         facts.push((
             "gap",
             format!("{} s, starting at {:.1} s ({})", number(gap.to_s - gap.from_s), gap.from_s, gap.cause),
@@ -134,6 +136,13 @@ pub(super) fn limit(limit: &Limit) -> Facts {
 pub(super) fn warnings(run: &RunResult) -> Vec<String> {
     let measured = &run.measured;
     let mut warnings = if measured.failures.count == 0 { run.caveats.clone() } else { Vec::new() };
+    if measured.unacknowledged_records > 0 {
+        let records = plural(measured.unacknowledged_records as usize, "record");
+        warnings.push(format!("{records} remained unacknowledged; the latencies omit them"));
+    }
+    for (id, cause) in measured.cluster.iter().flat_map(|cluster| &cluster.slow_brokers) {
+        warnings.push(format!("the controller named broker {id} as slow ({cause}); see `corelog explain`"));
+    }
     let delay = measured.scheduling_delay.as_ref().and_then(|delay| delay.p99_ms).unwrap_or(0.0);
     if measured.overloaded {
         return warnings;

@@ -55,6 +55,12 @@ pub(crate) struct State {
     pub(crate) delay: Duration,
     /// The port in the metadata, if it is not the real one.
     pub(crate) advertised_port: Option<u16>,
+    /// The host of a second broker in the metadata, which leads nothing.
+    pub(crate) other_host: Option<&'static str>,
+    /// Batches are rejected once a topic has this many records.
+    pub(crate) max_records: Option<i64>,
+    /// The ports that close every connection.
+    pub(crate) closed_ports: Vec<u16>,
 }
 
 #[derive(Clone)]
@@ -65,8 +71,20 @@ pub(crate) struct Broker {
 
 impl Broker {
     pub(crate) fn start(state: State) -> Broker {
+        Broker::listen(Arc::new(state.into()))
+    }
+
+    /// Advertises a new port, and closes the previously advertised one. The first port stays open for bootstrapping.
+    pub(crate) fn move_to_new_port(&self) {
+        let port = Broker::listen(self.state.clone()).port;
+        let mut state = self.state();
+        let previous = state.advertised_port.replace(port);
+        state.closed_ports.extend(previous);
+    }
+
+    fn listen(state: Arc<Mutex<State>>) -> Broker {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-        let broker = Broker { port: listener.local_addr().unwrap().port(), state: Arc::new(state.into()) };
+        let broker = Broker { port: listener.local_addr().unwrap().port(), state };
         let accepting = broker.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming().flatten() {
@@ -88,6 +106,9 @@ impl Broker {
             stream.read_exact(&mut size).ok()?;
             let mut frame = vec![0; u32::from_be_bytes(size) as usize];
             stream.read_exact(&mut frame).ok()?;
+            if self.state().closed_ports.contains(&self.port) {
+                return None;
+            }
             stream.write_all(&self.respond(&frame)?).ok()?;
         }
     }
@@ -136,7 +157,14 @@ impl Broker {
             partitions: vec![Default::default()],
             ..Default::default()
         });
-        Some(MetadataResponse { brokers: vec![broker], topics: topics.collect(), ..Default::default() })
+        let other = self.state().other_host;
+        let other =
+            other.map(|host| MetadataResponseBroker { node_id: 1, host: host.into(), port, ..Default::default() });
+        Some(MetadataResponse {
+            brokers: [broker].into_iter().chain(other).collect(),
+            topics: topics.collect(),
+            ..Default::default()
+        })
     }
 
     fn list_offsets<'a>(&self, request: ListOffsetsRequest<'a>) -> Option<ListOffsetsResponse<'a>> {
@@ -153,7 +181,10 @@ impl Broker {
         let (topic, delay) = (&request.topic_data[0], self.state().delay);
         std::thread::sleep(delay);
         let batch = BatchView::parse(topic.partition_data[0].records.as_ref()?.slices().next()?).unwrap();
-        let State { topics, fault, .. } = &mut *self.state();
+        let State { topics, fault, max_records, .. } = &mut *self.state();
+        if let Some(max) = *max_records {
+            *fault = Some((Fault::Reject, max));
+        }
         let (error, base_offset) = topics.get_mut(&*topic.name)?.append(&batch, fault)?;
         let partition_responses =
             [PartitionProduceResponse { error_code: error.into(), base_offset, ..Default::default() }].into();

@@ -166,6 +166,41 @@ fn a_stall_counts_against_every_record_that_it_delays() {
 }
 
 #[test]
+fn a_stall_until_the_end_is_a_gap_with_unacknowledged_records() {
+    let rejecting = State { max_records: Some(5), ..State::default() };
+    let silent = State { delay: Duration::from_secs(600), ..State::default() };
+    for state in [rejecting, silent] {
+        let lab = Lab::new(state);
+        let result = lab.run(&format!("{RUN} -r 100 -d 500ms --timeout 3s --html page"), 1);
+        let gap = result["gaps"].as_array().unwrap().last().unwrap();
+        assert!(gap["to_s"].as_f64().unwrap() - gap["from_s"].as_f64().unwrap() > 2.0, "{gap}");
+        assert_eq!(result["unacknowledged_records"], 50 - result["records"].as_u64().unwrap());
+        assert!(result["overloaded"] == false && lab.read("page").contains("records remained unacknowledged"));
+    }
+}
+
+#[test]
+fn a_run_follows_a_cluster_whose_addresses_all_change() {
+    let lab = Lab::new(State::default());
+    lab.broker.move_to_new_port();
+    let mut child = lab.command(&format!("{RUN} -r 100 -d 1s -q")).stdout(Stdio::null()).spawn().unwrap();
+    while lab.broker.state().topics.values().all(|log| log.received == 0) && child.try_wait().unwrap().is_none() {
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    lab.broker.move_to_new_port();
+    assert!(child.wait().unwrap().success() && lab.broker.state().topics.is_empty());
+    assert!(lab.result()["consumed"]["records"] == 100 && lab.result()["unacknowledged_records"] == 0);
+}
+
+#[test]
+fn names_that_do_not_resolve_are_tolerated() {
+    // The resolver rejects an empty label without asking a name server.
+    let lab = Lab::new(State { other_host: Some("b..invalid"), ..State::default() });
+    let output = lab.output(&format!("{RUN} {THOUSAND} -b a..invalid:1,localhost:{}", lab.broker.port));
+    assert!(output.contains("b..invalid") && output.contains("1,000 records verified"), "{output}");
+}
+
+#[test]
 fn retries_neither_lose_nor_repeat_records() {
     for fault in [Fault::Disconnect, Fault::Reject] {
         let result = Lab::with_fault(fault, 500).run(&format!("{RUN} {THOUSAND}"), 0);

@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::VecDeque;
+use std::net::SocketAddr;
 use std::rc::Rc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use anyhow::{Context, Error, Result, ensure};
 use bytes::Bytes;
 use engine_client::Broker;
 use engine_client::connection::{CLIENT_ID, FrameReader, decode};
-use engine_client::error::{check_with_message, is_retriable};
+use engine_client::error::{check_with_message, is_retriable, retriable, within};
 use engine_client::transaction::MAX_TRANSACTIONAL_PRODUCE_VERSION;
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Class, Instant, Stream};
@@ -18,9 +19,9 @@ use wire::protocol::messages::produce::{PartitionProduceData, ProduceRequest, To
 use wire::protocol::{ApiKey, ErrorCode, InlineVec, request_frame};
 
 use super::queues::{Batch, Outage};
-use super::{Batching, Producer};
+use super::{Batching, Producer, UNRESPONSIVE_AFTER};
 use crate::load::payload::Stamp;
-use crate::load::shared::{Metric, Totals};
+use crate::load::shared::{Metric, Shared, Totals};
 
 /// Maximum number of buffers in one socket write. Requests that are ready at the same time are combined into one write
 /// until it reaches this limit or `WRITE_BYTES`.
@@ -31,7 +32,7 @@ const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// The `timeout_ms` field of each Produce request.
 const REQUEST_TIMEOUT_MS: i32 = 30_000;
 /// The shortest wait that is reported as a gap: without an error, and after an error.
-const MIN_STALL: Duration = Duration::from_millis(500);
+pub(super) const MIN_STALL: Duration = Duration::from_millis(500);
 const MIN_OUTAGE: Duration = Duration::from_millis(20);
 
 struct InFlight {
@@ -43,6 +44,8 @@ struct InFlight {
 pub(super) struct Link {
     pub(crate) broker: Broker,
     stream: OnceCell<Stream>,
+    /// The address of the connection, and the time at which the broker's name last led to it.
+    resolved: Cell<Option<(SocketAddr, Instant)>>,
     /// The slots of the partitions that have a batch to send.
     ready: RefCell<VecDeque<usize>>,
     in_flight: RefCell<VecDeque<InFlight>>,
@@ -57,9 +60,18 @@ impl Link {
     /// Creates a link, which connects in the background.
     pub(crate) fn spawn(producer: &Rc<Producer>, broker: &Broker) -> Rc<Link> {
         let io = &producer.client.io;
-        let (stream, ready, in_flight, is_closed, notify) = Default::default();
+        let (stream, resolved, ready, in_flight, is_closed, notify) = Default::default();
         let last_response = io.now().into();
-        let link = Rc::new(Link { broker: broker.clone(), stream, ready, in_flight, last_response, is_closed, notify });
+        let link = Rc::new(Link {
+            broker: broker.clone(),
+            stream,
+            resolved,
+            ready,
+            in_flight,
+            last_response,
+            is_closed,
+            notify,
+        });
         let (sender, producer) = (link.clone(), producer.clone());
         io.spawn(Class::Foreground, async move {
             // The caller still borrows the producer's queues.
@@ -83,6 +95,34 @@ impl Link {
     pub(crate) fn waiting_for(&self, now: Instant) -> Duration {
         let idle = if self.is_connected() { now } else { self.last_response.get() };
         now.since(self.in_flight.borrow().front().map_or(idle, |request| request.sent))
+    }
+
+    /// Records the wait for the oldest request as a gap, if it is long enough.
+    pub(crate) fn report_stall(&self, shared: &Shared, now: Instant) {
+        if let Some(request) = self.in_flight.borrow().front() {
+            self.report_wait(shared, request.sent, now);
+        }
+    }
+
+    fn report_wait(&self, shared: &Shared, sent: Instant, now: Instant) {
+        let since = self.last_response.get().max(sent);
+        if now.since(since) >= MIN_STALL {
+            shared.add_gap(since, now, &format!("{}: no response", self.broker));
+        }
+    }
+
+    /// Fails a silent link if the broker's name has moved. A host that vanishes does not close its connections.
+    pub(crate) async fn check_address(&self, producer: &Producer) {
+        let io = &producer.client.io;
+        let now = io.now();
+        let Some((address, checked)) = self.resolved.get() else { return };
+        if self.waiting_for(now).min(now.since(checked.max(self.last_response.get()))) > UNRESPONSIVE_AFTER {
+            self.resolved.set(Some((address, now)));
+            let current = within(io, UNRESPONSIVE_AFTER, self.broker.resolve(io)).await;
+            if current.is_ok_and(|current| !current.contains(&address)) {
+                self.fail(producer, retriable("the broker has a new address"));
+            }
+        }
     }
 
     /// Returns the due time of the first record in flight.
@@ -131,12 +171,13 @@ impl Link {
     }
 
     fn outage(&self, since: Instant, error: &Error) -> Outage {
-        Outage { since, cause: format!("{}: {}", self.broker.address, error.root_cause()).into() }
+        Outage { since, cause: format!("{}: {}", self.broker, error.root_cause()).into() }
     }
 
     async fn connect_and_send(self: &Rc<Self>, producer: &Rc<Producer>) -> Result<()> {
         let (io, settings) = (&producer.client.io, &producer.job.settings);
         let connection = producer.client.connect(&self.broker).await?;
+        self.resolved.set(Some((connection.address, io.now())));
         let max_version = producer.transactional_id.as_ref().map_or(i16::MAX, |_| MAX_TRANSACTIONAL_PRODUCE_VERSION);
         let version = connection.versions.highest(ApiKey::Produce)?.min(max_version);
         let (stream, mut correlation_id) = (self.stream.get_or_init(|| connection.stream), connection.correlation_id);
@@ -248,10 +289,8 @@ impl Link {
     ) -> Result<()> {
         let (io, shared, settings) = (&producer.client.io, &producer.shared, &producer.job.settings);
         let now = io.now();
-        let waiting_since = self.last_response.replace(now).max(request.sent);
-        if now.since(waiting_since) >= MIN_STALL {
-            shared.add_gap(waiting_since, now, &format!("{}: no response", self.broker.address));
-        }
+        self.report_wait(shared, request.sent, now);
+        self.last_response.set(now);
         let (mut queues, mut counters) = (producer.queues.borrow_mut(), shared.counters(io));
         let (mut records, mut first_due) = (0, now);
         for (position, batch) in request.batches.into_iter().enumerate() {

@@ -10,7 +10,7 @@
 mod link;
 mod queues;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -29,7 +29,7 @@ use super::payload::{self, BatchFormat, Template};
 use super::schedule::{Arrival, Random, Schedule};
 use super::shared::{Metric, Shared};
 use super::{CHECK_INTERVAL, lock};
-use link::Link;
+use link::{Link, MIN_STALL};
 use queues::Queues;
 
 /// The limit on unsent arrivals of all producers. Later arrivals wait in the schedule and keep their due times.
@@ -142,6 +142,8 @@ struct Producer {
     links: RefCell<Vec<Rc<Link>>>,
     /// Notified when every batch that was sent has been acknowledged.
     settled: Notify,
+    /// The start of the commit of a transaction, until the next transaction has begun.
+    committing_since: Cell<Option<Instant>>,
     /// The first permanent error of a link.
     error: RefCell<Option<anyhow::Error>>,
 }
@@ -174,12 +176,14 @@ pub(super) async fn run(client: Rc<Client>, shared: &Arc<Shared>, index: usize) 
         queues: Queues::new(job, writer, settings.max_arrivals(index, shared.plan.producers.len()), random).into(),
         links: RefCell::default(),
         settled: Notify::default(),
+        committing_since: Cell::default(),
         error: RefCell::default(),
     });
     shared.initializing_producers.count_down();
     shared.wait_for(io, &shared.initializing_producers).await;
     producer.route(&job.topic);
     let result = future::or(producer.produce(transactions), producer.supervise()).await;
+    producer.report_waiting();
     producer.links.take().iter().for_each(|link| link.close());
     let mut queues = producer.queues.borrow_mut();
     queues.discard_unsent();
@@ -216,6 +220,7 @@ impl Producer {
         };
         while !is_finished() {
             transactions.begin(&self.job.topic.name, &self.job.partitions).await?;
+            self.committing_since.set(None);
             self.queues.borrow_mut().resume();
             let commit_at = io.now() + interval;
             while io.now() < commit_at && !is_finished() {
@@ -223,6 +228,7 @@ impl Producer {
             }
             self.queues.borrow_mut().pause();
             self.settled.wait_until(|| self.queues.borrow().is_settled().then_some(())).await;
+            self.committing_since.set(Some(io.now()));
             transactions.commit().await?;
             self.shared.transactions.fetch_add(1, Relaxed);
         }
@@ -246,6 +252,10 @@ impl Producer {
         let mut not_before = start;
         while schedule.due() < end.0 && self.queues.borrow().remaining > 0 {
             if self.queues.borrow().unsent >= MAX_QUEUED_ARRIVALS / producers {
+                let late_s = io.now().min(end).since(Instant(schedule.due())).as_secs_f64();
+                let overdue = (late_s * steps_per_s * settings.arrivals_per_step() as f64) as u64;
+                let remaining = self.queues.borrow().remaining;
+                self.queues.borrow_mut().overdue = overdue.min(remaining);
                 io.sleep(Duration::from_millis(1)).await;
                 not_before = io.now();
                 continue;
@@ -264,7 +274,12 @@ impl Producer {
                 schedule.advance();
             }
         }
-        self.queues.borrow_mut().remaining = 0;
+        let mut queues = self.queues.borrow_mut();
+        queues.remaining = 0;
+        if schedule.due() >= end.0 {
+            // With random arrivals, the count was an estimate.
+            queues.overdue = 0;
+        }
     }
 
     /// Returns how long the first record of a request waits: the linger time, or the mean time to fill a batch.
@@ -279,11 +294,31 @@ impl Producer {
     async fn supervise(self: &Rc<Self>) -> Result<()> {
         loop {
             self.client.io.sleep_aligned(CHECK_INTERVAL).await;
-            if self.check()?
-                && let Some(topic) = self.client.refresh(&self.job.topic.name).await
-            {
+            self.report_waiting();
+            if !self.check()? {
+                continue;
+            }
+            for link in self.links.clone().into_inner() {
+                link.check_address(self).await;
+            }
+            if let Some(topic) = self.client.refresh(&self.job.topic.name).await {
                 self.route(&topic);
             }
+        }
+    }
+
+    /// Publishes the unacknowledged records, and extends the current gaps until now. A gap thus counts even if it
+    /// never ends.
+    fn report_waiting(&self) {
+        let now = self.client.io.now();
+        let queues = self.queues.borrow();
+        self.shared.gauges[self.index].unacknowledged.store(queues.unacknowledged_records(), Relaxed);
+        self.links.borrow().iter().for_each(|link| link.report_stall(&self.shared, now));
+        if let Some(outage) = queues.oldest_outage().filter(|outage| now.since(outage.since) >= MIN_STALL) {
+            self.shared.add_gap(outage.since, now, &outage.cause);
+        }
+        if let Some(since) = self.committing_since.get().filter(|since| now.since(*since) >= MIN_STALL) {
+            self.shared.add_gap(since, now, "waiting for the transaction coordinator");
         }
     }
 

@@ -64,6 +64,10 @@ pub(super) struct Queues {
     pub(crate) remaining: u64,
     /// The number of arrivals that are not in a batch yet.
     pub(crate) unsent: usize,
+    /// The number of arrivals that are due, but wait in the schedule because the queues are full.
+    pub(crate) overdue: u64,
+    /// The number of arrivals that were created and not acknowledged, including discarded ones.
+    incomplete: u64,
     /// The time at which a producer without a target rate (a closed loop) stops generating records.
     pub(crate) end: Instant,
     /// The number of batches that are in flight or await a retry.
@@ -90,6 +94,8 @@ impl Queues {
             partitions: job.partitions.iter().map(partition).collect(),
             remaining: max_arrivals,
             unsent: 0,
+            overdue: 0,
+            incomplete: 0,
             end: Instant(u64::MAX),
             unacknowledged: 0,
             is_paused: true,
@@ -118,6 +124,8 @@ impl Queues {
         self.partitions[slot].arrivals.push_back(due);
         self.arrived += 1;
         self.unsent += 1;
+        self.incomplete += 1;
+        self.overdue = self.overdue.saturating_sub(1);
         self.remaining -= 1;
         self.offer(slot);
     }
@@ -168,6 +176,7 @@ impl Queues {
         if self.is_closed_loop {
             batch.due.resize(self.remaining.min(self.arrivals_per_batch as u64) as usize, now);
             self.remaining -= batch.due.len() as u64;
+            self.incomplete += batch.due.len() as u64;
         } else {
             batch.due.extend(partition.arrivals.drain(..self.arrivals_per_batch.min(partition.arrivals.len())));
             self.unsent -= batch.due.len();
@@ -195,6 +204,7 @@ impl Queues {
         partition.in_flight -= 1;
         partition.is_probing = false;
         self.unacknowledged -= 1;
+        self.incomplete -= batch.due.len() as u64;
         self.offer(batch.slot);
         self.free.push(batch);
         Ok(outage)
@@ -267,6 +277,10 @@ impl Queues {
     pub(crate) fn discard_unsent(&mut self) {
         (self.remaining, self.unsent) = (0, 0);
         self.partitions.iter_mut().for_each(|partition| partition.arrivals.clear());
+    }
+
+    pub(crate) fn unacknowledged_records(&self) -> u64 {
+        self.incomplete.saturating_add(self.overdue).saturating_mul(self.records_per_arrival as u64)
     }
 
     pub(crate) fn is_settled(&self) -> bool {

@@ -18,6 +18,7 @@ const EXAMPLES: &str = "Examples:
   loadgen run fan-out -b broker:9092 -d 1m       A built-in workload; see `loadgen list`
   loadgen run --rate 50k --fail-if 'p99>10ms'    A latency gate
   loadgen sweep --html sweep.html                Latency against throughput, up to saturation
+  loadgen run --rounds 6 --json a.json           Six runs, which show the noise
   loadgen compare a.json b.json --html ab.html   Runs that were saved with --json
   loadgen merge a.json b.json --html sum.html    Runs that began at the same --start-at
 
@@ -45,7 +46,16 @@ pub(crate) enum Command {
     /// together. A step that meets a --fail-if condition counts as saturated.
     Sweep(SweepArgs),
     /// Compare runs or sweeps that were saved with --json
+    ///
+    /// Results with --rounds get an interval for each ratio, and are called better, worse or not distinguishable.
+    /// Latency is compared only at equal offered rates.
+    ///
+    /// A machine's speed drifts, so it is best to let the setups take turns: save single runs as a/1.json, b/1.json,
+    /// a/2.json and so on, and compare the directories a and b. `corelog tune --measure` does this for broker flags.
     Compare(CompareArgs),
+    /// Report on the plans of `corelog tune --measure`
+    #[command(hide = true)]
+    Rank(RankArgs),
     /// Add the results of runs that took place at the same time, such as on several machines
     Merge(MergeArgs),
     /// List the built-in workloads, or print one as a workload file
@@ -128,6 +138,18 @@ pub(crate) struct RunArgs {
     /// How long to run before measuring
     #[arg(long, value_name = "TIME", value_parser = parse_seconds)]
     pub(crate) warmup: Option<f64>,
+    /// Repeat the measurement on new topics, so that `loadgen compare` knows its noise. 6 is a good start. --max-bytes
+    /// and --fail-if apply to each round
+    #[arg(long, value_name = "N", default_value_t = 1, conflicts_with_all = ["start_at", "keep_topics"])]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=100))]
+    pub(crate) rounds: u32,
+    /// With autoSize, fit the partitions and clients to this many shards per broker, so that different pinnings get the
+    /// same workload [default: the brokers' number]
+    #[arg(long, value_name = "N")]
+    pub(crate) fit_shards: Option<usize>,
+    /// Limit the volume by the free disk space even without autoSize, for `corelog tune --measure`
+    #[arg(long, hide = true)]
+    pub(crate) fit_volume: bool,
     /// Start at this time, together with other processes; see `loadgen merge`. In UTC, such as 2027-01-31T12:00:00Z, or
     /// in seconds since the Unix epoch. At most eight minutes from now
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
@@ -174,18 +196,28 @@ pub(crate) struct SweepArgs {
     /// Multiply the rate by this factor in each step
     #[arg(long, default_value_t = SWEEP_FACTOR)]
     pub(crate) factor: f64,
+    /// Bisect four times instead of twice, and end the rise only if a step fails twice. --rounds implies this
+    #[arg(long)]
+    pub(crate) precise: bool,
     #[command(flatten)]
     pub(crate) run: RunArgs,
 }
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct CompareArgs {
-    /// Result files. The first is the baseline, and the file names label the results
-    #[arg(value_name = "FILE", required = true)]
+    /// Result files, or directories with one file per round. The first is the baseline, and the names label the results
+    #[arg(value_name = "FILE|DIR", required = true)]
     pub(crate) results: Vec<PathBuf>,
     /// Write a self-contained page that overlays the results
     #[arg(long, value_name = "FILE")]
     pub(crate) html: Option<PathBuf>,
+}
+
+#[derive(Debug, Clone, Args)]
+pub(crate) struct RankArgs {
+    pub(crate) session: PathBuf,
+    #[arg(long)]
+    pub(crate) html: PathBuf,
 }
 
 #[derive(Debug, Clone, Args)]

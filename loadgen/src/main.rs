@@ -10,6 +10,7 @@
 mod brokers;
 mod cli;
 mod commands;
+mod comparison;
 mod histogram;
 mod host;
 mod limit;
@@ -43,6 +44,7 @@ fn main() -> ExitCode {
         Command::Run(args) => run::run(&args),
         Command::Sweep(args) => sweep::run(&args),
         Command::Compare(args) => compare::run(&args),
+        Command::Rank(args) => compare::rank(&args),
         Command::Merge(args) => merge::run(&args),
         Command::List { name } => commands::list(name.as_deref()),
         Command::Produce(args) => standalone::produce(&args),

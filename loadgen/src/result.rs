@@ -451,7 +451,9 @@ impl SweepResult {
     }
 }
 
-/// The contents of a `--json` file.
+/// The contents of a `--json` file. With `--rounds`, the file has `format_version`, `ok`, and these in a list `rounds`.
+#[derive(Serialize)]
+#[serde(untagged)]
 pub(crate) enum Saved {
     Run(Box<RunResult>),
     Sweep(SweepResult),
@@ -459,7 +461,20 @@ pub(crate) enum Saved {
 
 impl Saved {
     pub(crate) fn read(path: &Path) -> Result<Saved> {
-        let json: Value = serde_json::from_str(&std::fs::read_to_string(path)?).context("invalid JSON")?;
+        let mut rounds = Saved::read_rounds(path)?;
+        ensure!(rounds.len() == 1, "found {} rounds, expected a result without --rounds", rounds.len());
+        Ok(rounds.remove(0))
+    }
+
+    pub(crate) fn read_rounds(path: &Path) -> Result<Vec<Saved>> {
+        let mut json: Value = serde_json::from_str(&std::fs::read_to_string(path)?).context("invalid JSON")?;
+        match json.get_mut("rounds").map(Value::take) {
+            Some(Value::Array(rounds)) => rounds.into_iter().map(Saved::parse).collect(),
+            _ => Ok(vec![Saved::parse(json)?]),
+        }
+    }
+
+    fn parse(json: Value) -> Result<Saved> {
         let version =
             json["format_version"].as_u64().context("found no format_version; expected a file from --json")?;
         ensure!(version == FORMAT_VERSION, "found format version {version}, expected {FORMAT_VERSION}");

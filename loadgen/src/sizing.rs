@@ -24,10 +24,10 @@ fn shards(survey: &Survey) -> Vec<usize> {
     each.map(|shards| shards.clamp(1, MAX_SHARDS)).collect()
 }
 
-/// Raises the numbers of partitions, producers and consumers.
-pub(crate) fn fit_clients(workload: &mut Workload, survey: &Survey) {
+/// Raises the numbers of partitions, producers and consumers. `per_broker` replaces the brokers' numbers of shards.
+pub(crate) fn fit_clients(workload: &mut Workload, survey: &Survey, per_broker: Option<usize>) {
     let shards = shards(survey);
-    let per_broker = shards.iter().copied().max().unwrap_or(1);
+    let per_broker = per_broker.or(shards.iter().copied().max()).unwrap_or(1).clamp(1, MAX_SHARDS);
     // The brokers get equal numbers of partitions, so the largest one decides.
     let total = per_broker * shards.len().max(1);
     let topics = workload.topics;
@@ -96,7 +96,7 @@ mod tests {
 
     fn sizes(survey: &Survey, overrides: &[(String, String)]) -> (i32, usize, usize) {
         let mut workload = Workload::load("throughput", overrides).unwrap();
-        fit_clients(&mut workload, survey);
+        fit_clients(&mut workload, survey, None);
         (workload.partitions_per_topic, workload.producers_per_topic, workload.consumer_per_subscription)
     }
 

@@ -1,42 +1,37 @@
-//! `loadgen compare`: shows saved results side by side.
+//! `loadgen compare` and `loadgen rank`: say how saved results differ.
 
-use std::path::Path;
+use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 
 use super::Status;
-use crate::cli::CompareArgs;
-use crate::report::{self, html, summary, terminal};
-use crate::result::Saved;
+use crate::cli::{CompareArgs, RankArgs};
+use crate::comparison::Comparison;
+use crate::comparison::series::Series;
+use crate::comparison::session::Session;
+use crate::report::{self, html, terminal};
 
 pub(crate) fn run(args: &CompareArgs) -> Result<Status> {
-    let read = |path: &Path| Saved::read(path).with_context(|| format!("cannot read the result {}", path.display()));
-    let results = args.results.iter().map(|path| read(path)).collect::<Result<Vec<_>>>()?;
-    let (mut runs, mut sweeps) = (Vec::new(), Vec::new());
-    for (path, result) in args.results.iter().zip(&results) {
+    let read = |path: &PathBuf| {
         let is_unique = args.results.iter().filter(|other| other.file_stem() == path.file_stem()).count() == 1;
-        let label = path.file_stem().filter(|_| is_unique).unwrap_or(path.as_os_str()).to_string_lossy().into_owned();
-        match result {
-            Saved::Run(run) => runs.push((label, &**run)),
-            Saved::Sweep(sweep) => {
-                runs.push((label.clone(), sweep.best().unwrap_or(&sweep.steps[0].run)));
-                sweeps.push((label, sweep));
-            }
-        }
-    }
-    ensure!(sweeps.is_empty() || sweeps.len() == runs.len(), "cannot compare a sweep with a single run");
-    for (label, sweep) in &sweeps {
-        report::print(&format!("{label}: {}", summary::sweep_verdict(sweep)));
-    }
-    let caveats = summary::caveats(&runs, &sweeps);
-    report::print(&terminal::table(&summary::comparison(&runs, &sweeps)));
-    let differences = summary::differences(&runs);
-    if !differences.rows.is_empty() {
-        report::print(&format!("\n{}", terminal::table(&differences)));
-    }
-    if !caveats.is_empty() {
-        report::print(&caveats.iter().map(|text| format!("\n{}", terminal::warning(text))).collect::<String>());
-    }
-    report::save(&args.html, || html::comparison(&runs, &sweeps))?;
+        let label = path.file_stem().filter(|_| is_unique).unwrap_or(path.as_os_str());
+        Series::read(label.to_string_lossy().into_owned(), path)
+    };
+    let comparison = Comparison::new(args.results.iter().map(read).collect::<Result<_>>()?)?;
+    report::print(&terminal::comparison::results(&comparison));
+    report::save(&args.html, || html::comparison::results(&comparison))?;
     Ok(Status::Passed)
+}
+
+/// Fails, after the reports, if a round of any plan has failed.
+pub(crate) fn rank(args: &RankArgs) -> Result<Status> {
+    let session: Session = serde_json::from_str(&std::fs::read_to_string(&args.session)?)
+        .context("cannot read the session; corelog and loadgen must be of the same release")?;
+    ensure!(session.plans.len() >= 2, "expected at least two plans");
+    let series = session.plans.iter().map(|plan| Series::from_files(plan.name.clone(), &plan.results));
+    let comparison = Comparison::ranked(series.collect::<Result<_>>()?)?;
+    report::print(&format!("\n{}\n", terminal::comparison::plans(&comparison, &session)));
+    report::write(&args.html, &html::comparison::plans(&comparison, &session)?)?;
+    report::print(&format!("The page {} has the charts.", args.html.display()));
+    Ok(if comparison.series.iter().all(|series| series.obstacle().is_none()) { Status::Passed } else { Status::Failed })
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod compare;
 pub(crate) mod merge;
+mod rounds;
 pub(crate) mod run;
 pub(crate) mod standalone;
 pub(crate) mod sweep;
@@ -158,12 +159,16 @@ fn publish(run: &RunResult, args: &ReportArgs) -> Result<Status> {
     report::print(&terminal::run(run));
     // A file that cannot be written does not cost the others.
     let json = report::save(&args.json, || Ok(serde_json::to_string_pretty(run)? + "\n"));
-    json.and(report::save(&args.html, || html::run(run))).and(save_histograms(run, args))?;
-    Ok(match run.ok {
+    json.and(report::save(&args.html, || html::run(run, String::new()))).and(save_histograms(run, args))?;
+    Ok(status(run))
+}
+
+fn status(run: &RunResult) -> Status {
+    match run.ok {
         true => Status::Passed,
         false if run.measured.failures.count > 0 => Status::Failed,
         false => Status::ThresholdViolated,
-    })
+    }
 }
 
 fn save_histograms(run: &RunResult, args: &ReportArgs) -> Result<()> {

@@ -8,7 +8,7 @@ use anyhow::{Context, Result, ensure};
 use engine_client::admin::{CreatedTopic, TopicSettings, create_topic};
 use engine_client::metadata::{LATEST, Topic, locate};
 
-use super::{Connected, Status, sweep};
+use super::{Connected, Status, rounds, sweep};
 use crate::cli::{RunArgs, SWEEP_FACTOR, SweepArgs};
 use crate::host;
 use crate::load::consumer::{ConsumerJob, ConsumerSettings, Source};
@@ -16,7 +16,7 @@ use crate::load::producer::ProducerJob;
 use crate::load::verify::Subscription;
 use crate::load::{Plan, interruptible, with_client};
 use crate::report::{self, terminal};
-use crate::result::{RunResult, Setup};
+use crate::result::{RunResult, Saved, Setup};
 use crate::sizing::{self, DISK_PERCENT, SHARED_DISK_PERCENT};
 use crate::units::{bytes, plural, short};
 use crate::workload::{Scalar, Workload};
@@ -28,17 +28,37 @@ pub(crate) fn run(args: &RunArgs) -> Result<Status> {
     let mut workload = load_workload(source, args)?;
     if workload.sweep {
         let run = RunArgs { workload: Some(source.into()), ..args.clone() };
-        return sweep::run(&SweepArgs { max_rate: None, factor: SWEEP_FACTOR, run });
+        return sweep::run(&SweepArgs { max_rate: None, factor: SWEEP_FACTOR, precise: false, run });
     }
     let runner = Runner::connect(args)?;
     runner.fit(&mut workload)?;
     workload.fit_backlog(args.duration.is_none());
     report::print(&terminal::setup(&runner.describe(&workload)));
+    if args.rounds > 1 {
+        return rounds::repeat(args, &mut || run_round(&runner, &workload));
+    }
     let mut topics = OwnTopics::new(&runner);
     let result = runner.measure(&workload, &mut topics)?;
     let status = super::publish(&result, &args.reports)?;
     topics.delete()?;
     Ok(if status == Status::Passed && result.measured.interrupted { Status::Interrupted } else { status })
+}
+
+fn run_round(runner: &Runner<'_>, workload: &Workload) -> Result<(Saved, Status)> {
+    let mut workload = workload.clone();
+    if runner.sizes_volume(&workload) {
+        // The topics of earlier rounds are deleted, but their space may not be free yet.
+        workload.max_bytes = runner.current_max_volume(&workload)?;
+        ensure!(workload.max_bytes >= workload.message_size as u64, "a disk of the brokers is full");
+    }
+    let mut topics = OwnTopics::new(runner);
+    let result = runner.measure(&workload, &mut topics)?;
+    let status = if result.ok && result.measured.interrupted { Status::Interrupted } else { super::status(&result) };
+    // After a failure, the result matters more than an error of the deletion, which dropping the topics reports.
+    if status != Status::Failed {
+        topics.delete()?;
+    }
+    Ok((Saved::Run(Box::new(result)), status))
 }
 
 /// Loads a workload and applies the options to it.
@@ -85,7 +105,7 @@ impl<'a> Runner<'a> {
     /// Fits a workload with `autoSize` to the cluster.
     pub(crate) fn fit(&self, workload: &mut Workload) -> Result<()> {
         if workload.auto_size {
-            sizing::fit_clients(workload, &self.target.survey);
+            sizing::fit_clients(workload, &self.target.survey, self.args.fit_shards);
         }
         if let Some(free_bytes) = self.target.survey.min_free_bytes().filter(|_| self.sizes_volume(workload)) {
             workload.max_bytes = self.max_volume(workload, free_bytes);
@@ -96,7 +116,9 @@ impl<'a> Runner<'a> {
 
     /// Returns true if the free disk space sets the volume of `workload`.
     pub(crate) fn sizes_volume(&self, workload: &Workload) -> bool {
-        workload.auto_size && !workload.is_overridden("maxBytes") && self.target.survey.min_free_bytes().is_some()
+        (workload.auto_size || self.args.fit_volume)
+            && !workload.is_overridden("maxBytes")
+            && self.target.survey.min_free_bytes().is_some()
     }
 
     pub(crate) fn disk_percent(&self) -> u64 {

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use super::Status;
 use super::run::{OwnTopics, Runner, load_workload};
+use super::{Status, rounds};
 use crate::cli::SweepArgs;
 use crate::limit;
 use crate::load::Interrupted;
 use crate::report::{self, html, terminal};
-use crate::result::{FORMAT_VERSION, Resource, Setup, Step, SweepResult};
+use crate::result::{FORMAT_VERSION, Resource, Saved, Setup, Step, SweepResult};
 use crate::units::{bytes, count, optional};
 use crate::workload::Workload;
 
@@ -20,6 +20,7 @@ const STEP_WARMUP: Duration = Duration::from_millis(500);
 const DEFAULT_FIRST_RATE: f64 = 10_000.0;
 /// The number of steps between the highest sustained rate and the lowest rate that was not sustained.
 const BISECTIONS: usize = 2;
+const PRECISE_BISECTIONS: usize = 4;
 
 /// Chooses the rate of each step.
 #[derive(Default)]
@@ -29,17 +30,25 @@ struct Search {
     sustained: Option<f64>,
     saturated: Option<f64>,
     bisections: usize,
+    is_precise: bool,
+    /// The last rate that got a second attempt, so that a single stall does not end the rise.
+    repeated: Option<f64>,
 }
 
 impl Search {
     /// Takes the outcome of a step, and returns the next rate, if any.
     fn next(&mut self, rate: f64, is_sustained: bool) -> Option<f64> {
+        if self.is_precise && !is_sustained && self.saturated.is_none() && self.repeated.replace(rate) != Some(rate) {
+            return Some(rate);
+        }
         *(if is_sustained { &mut self.sustained } else { &mut self.saturated }) = Some(rate);
         let Some(saturated) = self.saturated else {
             return (rate < self.max_rate).then(|| (rate * self.factor).ceil().min(self.max_rate));
         };
         self.bisections += 1;
-        (self.bisections <= BISECTIONS).then(|| saturated.midpoint(self.sustained.unwrap_or(0.0)).ceil())
+        let max_bisections = if self.is_precise { PRECISE_BISECTIONS } else { BISECTIONS };
+        let middle = saturated.midpoint(self.sustained.unwrap_or(0.0)).ceil();
+        (self.bisections <= max_bisections && middle < saturated).then_some(middle)
     }
 }
 
@@ -59,9 +68,27 @@ pub(crate) fn run(args: &SweepArgs) -> Result<Status> {
     let runner = Runner::connect(&args.run)?;
     runner.fit(&mut workload)?;
     report::print(&terminal::setup(&describe(&runner, &workload)));
-    let mut search = Search { factor: args.factor, max_rate: args.max_rate.unwrap_or(f64::MAX), ..Search::default() };
+    if args.run.rounds > 1 {
+        let mut round = || measure(args, &runner, &workload).map(|(sweep, status)| (Saved::Sweep(sweep), status));
+        return rounds::repeat(&args.run, &mut round);
+    }
+    let (sweep, status) = measure(args, &runner, &workload)?;
+    report::print(&terminal::sweep(&sweep));
+    report::save(&reports.json, || Ok(serde_json::to_string_pretty(&sweep)? + "\n"))?;
+    report::save(&reports.html, || html::sweep(&sweep, String::new()))?;
+    super::save_histograms(sweep.best().unwrap_or(&sweep.steps[0].run), reports)?;
+    Ok(status)
+}
+
+fn measure(args: &SweepArgs, runner: &Runner<'_>, workload: &Workload) -> Result<(SweepResult, Status)> {
+    let mut search = Search {
+        is_precise: args.precise || args.run.rounds > 1,
+        factor: args.factor,
+        max_rate: args.max_rate.unwrap_or(f64::MAX),
+        ..Search::default()
+    };
     let mut steps = Vec::new();
-    let end = match run_steps(&runner, &workload, &mut search, &mut steps) {
+    let end = match run_steps(runner, workload, &mut search, &mut steps) {
         Ok(end) => end,
         Err(error) if steps.is_empty() => return Err(error),
         Err(error) if error.is::<Interrupted>() => End::Interrupted,
@@ -88,11 +115,7 @@ pub(crate) fn run(args: &SweepArgs) -> Result<Status> {
     }
     let conclusion = conclude(end, &steps);
     let sweep = SweepResult { format_version: FORMAT_VERSION, ok, conclusion, caveats, limit, steps };
-    report::print(&terminal::sweep(&sweep));
-    report::save(&reports.json, || Ok(serde_json::to_string_pretty(&sweep)? + "\n"))?;
-    report::save(&reports.html, || html::sweep(&sweep))?;
-    super::save_histograms(sweep.best().unwrap_or(&sweep.steps[0].run), reports)?;
-    Ok(status)
+    Ok((sweep, status))
 }
 
 /// Returns the workload of the first step, with the volume limit of the whole sweep.
@@ -160,6 +183,8 @@ fn run_steps(runner: &Runner<'_>, first: &Workload, search: &mut Search, steps: 
             }
             _ => measured.interrupted.then_some(End::Interrupted),
         };
+        // A second attempt replaces the first.
+        steps.retain(|step| step.run.measured.offered_records_per_s != Some(rate));
         steps.push(Step { sustained, run });
         topics.delete()?;
         if let Some(end) = end {
@@ -199,5 +224,16 @@ mod tests {
         assert_eq!(rates(650.0, 1e9), [100.0, 200.0, 400.0, 800.0, 600.0, 700.0]);
         assert_eq!(rates(650.0, 300.0), [100.0, 200.0, 300.0]);
         assert_eq!(rates(10.0, 1e9), [100.0, 50.0, 25.0]);
+    }
+
+    #[test]
+    fn a_precise_search_survives_one_stall() {
+        let mut search = Search { factor: 2.0, max_rate: 1e9, is_precise: true, ..Search::default() };
+        let mut steps = 0;
+        let rates = std::iter::successors(Some(200.0), |&rate| {
+            steps += 1;
+            search.next(rate, rate <= 650.0 && steps != 1)
+        });
+        assert_eq!(Vec::from_iter(rates), [200.0, 200.0, 400.0, 800.0, 800.0, 600.0, 700.0, 650.0, 675.0]);
     }
 }

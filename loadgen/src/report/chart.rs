@@ -13,7 +13,7 @@ use crate::units::{number, short, short_ms};
 const SIZE: (u32, u32) = (560, 280);
 const GRID: RGBColor = RGBColor(0xe0, 0xe0, 0xe0);
 /// Colors that are visible on both light and dark backgrounds.
-const PALETTE: [u32; 8] = [0x2f7de1, 0xf08c1a, 0x14a38b, 0xb05fd6, 0xe0527a, 0x8a9a1b, 0x38b6d8, 0x9c7455];
+pub(super) const PALETTE: [u32; 8] = [0x2f7de1, 0xf08c1a, 0x14a38b, 0xb05fd6, 0xe0527a, 0x8a9a1b, 0x38b6d8, 0x9c7455];
 /// A line with more points is thinned out.
 const MAX_POINTS: usize = 500;
 /// A line with at most this many points shows them as dots.

@@ -1,5 +1,7 @@
 //! The HTML pages of a run, a sweep and a comparison. A page is one file, with no scripts and no external resources.
 
+pub(crate) mod comparison;
+
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::Result;
@@ -7,7 +9,7 @@ use serde::Serialize;
 
 use super::chart::{Band, Chart, Point, Rendered, Scale, Subject};
 use super::heat_map::HeatMap;
-use super::summary::{self, Facts, Labelled, Table, latency_named};
+use super::summary::{self, Facts, Table};
 use crate::histogram::Summary;
 use crate::result::{Limit, Measurements, Row, RunResult, Step, SweepResult};
 use crate::units::{bytes, number, optional, short};
@@ -25,6 +27,11 @@ const HEAT_MAP_TITLE: &str = "Cores and disks of the brokers";
 /// The variables of page.html.
 #[derive(Default, Serialize)]
 struct Page {
+    /// Replaces `loadgen` and the command above the title.
+    program: Option<&'static str>,
+    first_warning: Option<String>,
+    /// HTML from [`comparison`], which follows the header.
+    lead: String,
     command: String,
     title: String,
     ok: Option<bool>,
@@ -91,7 +98,7 @@ fn limit(label: &str, limit: &Limit) -> (String, Facts) {
     (format!("{label}{}", facts.remove(0).1), facts)
 }
 
-pub(crate) fn run(run: &RunResult) -> Result<String> {
+pub(crate) fn run(run: &RunResult, lead: String) -> Result<String> {
     let (measured, latencies) = (&run.measured, summary::latencies(run));
     let mut percentiles = Chart::new("Latency by percentile", PERCENTILE_CAPTION, Scale::Percentile, Scale::Latency);
     let mut shares =
@@ -123,6 +130,7 @@ pub(crate) fn run(run: &RunResult) -> Result<String> {
             .line_of(Subject::Loadgen, "loadgen", series(&measured.series, |row| row.own_cores)),
     ];
     let mut page = Page {
+        lead,
         ok: Some(run.ok),
         verdict: summary::verdict(run),
         problems: summary::problems(run),
@@ -142,7 +150,7 @@ pub(crate) fn run(run: &RunResult) -> Result<String> {
     page.render(charts)
 }
 
-pub(crate) fn sweep(sweep: &SweepResult) -> Result<String> {
+pub(crate) fn sweep(sweep: &SweepResult, lead: String) -> Result<String> {
     let mut percentiles = Chart::new(
         "Produce latency by percentile",
         "One line for each offered rate.",
@@ -185,6 +193,7 @@ pub(crate) fn sweep(sweep: &SweepResult) -> Result<String> {
         heat_maps: HeatMap::of_sweep(HEAT_MAP_TITLE.into(), sweep).into_iter().collect(),
         limits: vec![limit("Limited by: ", &sweep.limit)],
         command: "sweep".into(),
+        lead,
         ok: Some(sweep.ok),
         verdict: summary::sweep_verdict(sweep),
         tiles: sweep.best().map(tiles).unwrap_or_default(),
@@ -193,66 +202,6 @@ pub(crate) fn sweep(sweep: &SweepResult) -> Result<String> {
         ..Page::about(&sweep.steps[0].run)
     };
     page.warnings.extend(sweep.caveats.iter().cloned());
-    page.render(charts)
-}
-
-/// If `sweeps` is not empty, `runs` holds the best step of each.
-pub(crate) fn comparison(runs: &Labelled<'_, RunResult>, sweeps: &Labelled<'_, SweepResult>) -> Result<String> {
-    let of_runs = |chart, points: fn(&RunResult) -> Vec<Point>| {
-        runs.iter().fold(chart, |chart: Chart, (label, run)| chart.line(label, points(run)))
-    };
-    let of_sweeps = |title, value: fn(&Measurements) -> Option<f64>| {
-        let chart = Chart::new(title, RATE_CAPTION, RATE, Scale::Latency);
-        sweeps.iter().fold(chart, |chart, (label, sweep)| chart.line(label, by_rate(sweep, value)))
-    };
-    let percentiles = |title| Chart::new(title, PERCENTILE_CAPTION, Scale::Percentile, Scale::Latency);
-    let charts = vec![
-        of_sweeps("Produce p50 against throughput", |step| step.latency.p50_ms),
-        of_sweeps("Produce p99 against throughput", |step| step.latency.p99_ms),
-        of_runs(percentiles("Produce latency by percentile"), |run| curve(latency_named(run, "produce"))),
-        of_runs(percentiles("End-to-end latency by percentile"), |run| curve(latency_named(run, "end-to-end"))),
-        of_runs(Chart::new("p99 latency over time", INTERVAL_CAPTION, TIME, Scale::Latency), |run| {
-            series(run.measured.rows(), |row| row.p99_ms)
-        }),
-        of_runs(Chart::new("Throughput", "Records per second.", TIME, RATE), |run| {
-            series(run.measured.rows(), |row| Some(row.records_per_s))
-        }),
-        of_runs(Chart::new("Broker CPU", "Busy cores.", TIME, CORES), |run| {
-            series(&run.measured.series, |row| row.broker_cores)
-        }),
-        of_runs(Chart::new("loadgen CPU", "Busy cores.", TIME, CORES), |run| {
-            series(&run.measured.series, |row| row.own_cores)
-        }),
-    ];
-    let labelled = |texts: fn(&RunResult) -> Vec<String>| {
-        runs.iter()
-            .flat_map(|(label, run)| texts(run).into_iter().map(move |text| format!("{label}: {text}")))
-            .collect()
-    };
-    let scope =
-        if sweeps.is_empty() { "" } else { " Tables and time series show each sweep's highest sustained rate." };
-    let mut page = Page {
-        command: "compare".into(),
-        title: runs.iter().map(|(label, _)| label.as_str()).collect::<Vec<_>>().join(" vs "),
-        verdict: format!("Ratios are relative to the first result.{scope}"),
-        problems: labelled(summary::problems),
-        warnings: labelled(|run| summary::warnings(run).into_iter().filter(|it| !run.caveats.contains(it)).collect()),
-        tables: vec![summary::comparison(runs, sweeps), summary::differences(runs)],
-        sections: runs.iter().map(|(label, run)| (label.clone(), [setup(run), machine(run)].concat())).collect(),
-        commands: runs.iter().map(|(_, run)| command(run)).collect(),
-        ..Page::default()
-    };
-    page.warnings.extend(summary::caveats(runs, sweeps));
-    for (label, run) in runs.iter().filter(|_| sweeps.is_empty()) {
-        page.heat_maps
-            .extend(run.measured.cluster.iter().map(|load| HeatMap::of_run(format!("{label}: cores and disks"), load)));
-        page.limits.push(limit(&format!("{label} is limited by: "), &run.limit));
-    }
-    for (label, sweep) in sweeps {
-        page.heat_maps.extend(HeatMap::of_sweep(format!("{label}: cores and disks"), sweep));
-        page.limits.push(limit(&format!("{label} is limited by: "), &sweep.limit));
-        if sweep.ok { &mut page.warnings } else { &mut page.problems }.push(format!("{label}: {}", sweep.conclusion));
-    }
     page.render(charts)
 }
 
@@ -338,9 +287,13 @@ fn machine(run: &RunResult) -> Facts {
     facts.into_iter().filter_map(|(label, text)| Some((label.into(), text?))).collect()
 }
 
-/// Returns the command line, quoted for a shell.
 fn command(run: &RunResult) -> String {
-    run.command_line.iter().skip(1).fold("loadgen".into(), |line, word| {
+    quote("loadgen", &run.command_line)
+}
+
+/// Returns a command line for a shell, with `program` in place of its first word.
+fn quote(program: &str, words: &[String]) -> String {
+    words.iter().skip(1).fold(program.into(), |line, word| {
         match !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_=.,:/".contains(c)) {
             true => format!("{line} {word}"),
             false => format!("{line} '{}'", word.replace('\'', r"'\''")),

@@ -1,6 +1,7 @@
 //! Presents results. [`summary`] chooses the words and tables, and [`terminal`] and [`html`] lay them out.
 
 mod chart;
+mod conclusion;
 mod heat_map;
 pub(crate) mod hlog;
 pub(crate) mod html;
@@ -9,7 +10,7 @@ pub(crate) mod summary;
 pub(crate) mod terminal;
 
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
@@ -24,12 +25,16 @@ pub(crate) fn note(text: &str) {
 }
 
 /// Renders and writes a file, if it was requested.
-#[allow(clippy::disallowed_methods, reason = "a report is written after the run, not on its data path")]
 pub(crate) fn save(path: &Option<PathBuf>, render: impl FnOnce() -> Result<String>) -> Result<()> {
     let Some(path) = path else { return Ok(()) };
-    std::fs::write(path, render()?).with_context(|| format!("cannot write {}", path.display()))?;
+    write(path, &render()?)?;
     if console::user_attended_stderr() {
         note(&format!("wrote {}", path.display()));
     }
     Ok(())
+}
+
+#[allow(clippy::disallowed_methods, reason = "a report is written after the run, not on its data path")]
+pub(crate) fn write(path: &Path, text: &str) -> Result<()> {
+    std::fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))
 }

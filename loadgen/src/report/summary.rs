@@ -27,7 +27,7 @@ pub(crate) struct Table {
     pub(crate) rows: Vec<Vec<String>>,
 }
 
-fn row(label: &str, cells: impl IntoIterator<Item = String>) -> Vec<String> {
+pub(super) fn row(label: &str, cells: impl IntoIterator<Item = String>) -> Vec<String> {
     [label.to_owned()].into_iter().chain(cells).collect()
 }
 
@@ -218,61 +218,6 @@ pub(super) fn sweep_table(sweep: &SweepResult) -> Table {
         values.map(optional).into_iter().chain([sustained.into()]).collect()
     });
     Table { header: header.map(String::from).into(), rows: rows.collect() }
-}
-
-/// Returns the caveats and the limit of result number `index`. If `sweeps` is not empty, `runs` has a step of each.
-fn conclusions<'a>(
-    runs: &Labelled<'a, RunResult>,
-    sweeps: &Labelled<'a, SweepResult>,
-    index: usize,
-) -> (&'a [String], &'a Limit) {
-    let run = runs[index].1;
-    sweeps.get(index).map_or((&run.caveats, &run.limit), |(_, sweep)| (&sweep.caveats, &sweep.limit))
-}
-
-/// Returns the reasons why [`comparison`] omits ratios.
-pub(crate) fn caveats(runs: &Labelled<'_, RunResult>, sweeps: &Labelled<'_, SweepResult>) -> Vec<String> {
-    let of = |index: usize| {
-        conclusions(runs, sweeps, index).0.iter().map(move |text| format!("no ratio for {}: {text}", runs[index].0))
-    };
-    (0..runs.len()).flat_map(of).collect()
-}
-
-/// Returns a column for each run, with its ratio to the first run if neither of the two has a caveat.
-pub(crate) fn comparison(runs: &Labelled<'_, RunResult>, sweeps: &Labelled<'_, SweepResult>) -> Table {
-    let is_comparable = |index| conclusions(runs, sweeps, index).0.is_empty();
-    let mut rows = vec![
-        row("result", runs.iter().map(|(_, run)| status(run.ok).into())),
-        row("limited by", (0..runs.len()).map(|index| conclusions(runs, sweeps, index).1.resource.name().into())),
-    ];
-    let mut add = |label: &str, value: &dyn Fn(&RunResult) -> Option<f64>| {
-        let values: Vec<_> = runs.iter().map(|(_, run)| value(run)).collect();
-        let cells = values.iter().enumerate().map(|(index, &value)| {
-            match value.zip(values[0]).and_then(|(value, base)| per(value, base)) {
-                Some(ratio) if index > 0 && is_comparable(0) && is_comparable(index) => {
-                    format!("{} ({ratio:.2}×)", optional(value))
-                }
-                _ => optional(value),
-            }
-        });
-        if values.iter().any(|&value| value > Some(0.0)) {
-            rows.push(row(label, cells));
-        }
-    };
-    add("records/s", &|run| run.measured.throughput.records_per_s);
-    add("MB/s", &|run| run.measured.throughput.mb_per_s);
-    for name in ["produce", "end-to-end"] {
-        for (index, statistic) in
-            Summary::NAMES.iter().enumerate().filter(|(_, name)| !["mean", "p75", "p90"].contains(name))
-        {
-            add(&format!("{name} {statistic}, ms"), &|run| latency_named(run, name)?.values()[index]);
-        }
-    }
-    add("own delay p99, ms", &|run| run.measured.scheduling_delay.as_ref()?.p99_ms);
-    add("longest gap, s", &|run| Some(run.measured.longest_gap_s()));
-    add("broker CPU-s/GB", &|run| run.measured.broker_cpu.as_ref()?.per_gb);
-    add("own CPU-s/GB", &|run| run.measured.own_cpu.as_ref()?.per_gb);
-    Table { header: row("", runs.iter().map(|(label, _)| label.clone())), rows }
 }
 
 /// Returns the facts about the cluster, and the settings, in which the runs differ.

@@ -1,5 +1,7 @@
 //! Reports as text, 80 columns wide where possible. Colors appear only in a terminal.
 
+pub(crate) mod comparison;
+
 use console::style;
 
 use super::chart::{percentile_label, round_values};
@@ -65,14 +67,18 @@ fn limit(limit: &Limit) -> String {
 
 /// Breaks the text of a fact into lines that fit beside its label.
 fn wrap(text: &str) -> String {
+    break_lines(text, COLUMNS - LABEL_COLUMNS).join(&format!("\n{:LABEL_COLUMNS$}", ""))
+}
+
+fn break_lines(text: &str, columns: usize) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split(' ') {
-        match lines.last_mut().filter(|line| line.len() + 1 + word.len() <= COLUMNS - LABEL_COLUMNS) {
+        match lines.last_mut().filter(|line| line.len() + 1 + word.len() <= columns) {
             Some(line) => *line += &format!(" {word}"),
             None => lines.push(word.to_owned()),
         }
     }
-    lines.join(&format!("\n{:LABEL_COLUMNS$}", ""))
+    lines
 }
 
 pub(crate) fn table(table: &Table) -> String {

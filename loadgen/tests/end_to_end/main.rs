@@ -6,6 +6,7 @@
 #![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "the tests use real processes, files and sockets")]
 
 mod broker;
+mod comparisons;
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -268,7 +269,7 @@ fn compare_reads_results_and_rejects_other_files() {
     let text = result.to_string();
     lab.write("<script>.json", &text);
     lab.run("compare <script>.json <script>.json --html page", 0);
-    assert!(lab.read("page").contains("(1.00×)") && !lab.read("page").contains("<script>"));
+    assert!(lab.read("page").contains("1.00×") && !lab.read("page").contains("<script>"));
     lab.assert_rejected("compare result.json absent.json", "cannot read the result absent.json");
     for (contents, message) in [
         (&text[..text.len() / 2], "invalid JSON"),

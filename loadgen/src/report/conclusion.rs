@@ -1,0 +1,226 @@
+//! The sentences and tables of a comparison, which the terminal and the page have in common.
+
+use serde::Serialize;
+
+use super::summary::{self, Table, row};
+use crate::comparison::series::Series;
+use crate::comparison::session::{BrokerPlan, Session};
+use crate::comparison::{Comparison, Judgement, Metric};
+use crate::result::{Measurements, Resource, RunResult, Saved};
+use crate::units::{count, number, optional, percent, plural, short_ms};
+
+/// Returns the warning that precedes everything else.
+pub(super) fn workload_warning(comparison: &Comparison) -> Option<String> {
+    let names = Vec::from_iter(comparison.workload_differences()).join(", ");
+    (!names.is_empty()).then(|| format!("the workloads differ in {names}, so a difference may not be the brokers'"))
+}
+
+/// Returns one sentence about each result but the first.
+pub(super) fn sentences(comparison: &Comparison) -> Vec<String> {
+    let base = &comparison.series[0].label;
+    let sentence = |(index, series): (usize, &Series)| {
+        let label = &series.label;
+        let with = |judgement| comparison.metrics.iter().filter(move |metric| metric.judge(index) == Some(judgement));
+        let differences = Vec::from_iter([Judgement::Better, Judgement::Worse].into_iter().filter_map(|judgement| {
+            let names = Vec::from_iter(with(judgement).map(|metric| metric.name)).join(", ");
+            (!names.is_empty()).then(|| format!("{} than {base} in {names}", judgement.name()))
+        }));
+        if !differences.is_empty() {
+            format!("{label} is {}.", differences.join(", and "))
+        } else if with(Judgement::NotDistinguishable).next().is_some() {
+            format!("{label} is not distinguishable from {base}.")
+        } else if with(Judgement::NoiseUnknown).next().is_some() {
+            format!("{label} against {base}: with a single run, the noise is unknown. Repeat both with --rounds 6.")
+        } else {
+            format!("{label} cannot be compared with {base}.")
+        }
+    };
+    comparison.series.iter().enumerate().skip(1).map(sentence).collect()
+}
+
+pub(super) fn title(comparison: &Comparison, metric: &Metric) -> String {
+    let rate = comparison.common_rate.filter(|_| !metric.is_rate);
+    let rate = rate.map(|rate| format!(" at {} records/s", count(rate))).unwrap_or_default();
+    format!("{}{rate}; {} is better", metric.name, if metric.is_rate { "higher" } else { "lower" })
+}
+
+/// One metric of one result, in words.
+#[derive(Serialize)]
+pub(super) struct Cells {
+    pub(super) mean: String,
+    pub(super) spread: String,
+    pub(super) ratio: String,
+    pub(super) judgement: &'static str,
+}
+
+pub(super) fn cells(metric: &Metric, index: usize) -> Cells {
+    let sample = &metric.samples[index];
+    let ratio = sample.ratio.map(|ratio| match ratio.interval {
+        Some([_, high]) if high > ratio.estimate * 100.0 => format!("{:.2}× (too few rounds)", ratio.estimate),
+        Some([low, high]) => format!("{:.2}× ({low:.2} to {high:.2})", ratio.estimate),
+        None => format!("{:.2}×", ratio.estimate),
+    });
+    Cells {
+        mean: sample.mean().map_or("-".into(), |mean| format!("{} {}", number(mean), metric.unit)),
+        spread: sample.spread().map(|spread| format!("±{}", percent(spread))).unwrap_or_default(),
+        ratio: ratio.unwrap_or_default(),
+        judgement: metric.judge(index).map_or("", Judgement::name),
+    }
+}
+
+/// Explains the numbers, and why some are missing.
+pub(super) fn method(comparison: &Comparison) -> String {
+    let samples = || comparison.metrics.iter().flat_map(|metric| &metric.samples);
+    let sentences = [
+        (samples().any(|it| it.spread().is_some()), "± is the standard deviation of the rounds."),
+        (
+            samples().any(|it| it.ratio.is_some_and(|ratio| ratio.interval.is_some())),
+            "With 95% confidence, all true ratios are within their intervals.",
+        ),
+        (
+            comparison.series.len() > 1 && comparison.common_rate.is_none(),
+            "Latency is not compared: that needs one offered rate with which all runs kept up.",
+        ),
+    ];
+    Vec::from_iter(sentences.into_iter().filter_map(|(applies, text)| applies.then_some(text))).join(" ")
+}
+
+/// Returns the reasons to distrust the comparison.
+pub(super) fn warnings(comparison: &Comparison) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for series in &comparison.series {
+        if let Some(obstacle) = series.obstacle() {
+            warnings.push(format!("no ratio for {}: {obstacle}", series.label));
+            continue;
+        }
+        let kinds: [fn(&Saved) -> Option<String>; 3] = [
+            |round| round.caveats().first().cloned(),
+            |round| summary::warnings(round.run()).into_iter().find(|text| !round.caveats().contains(text)),
+            |round| summary::problems(round.run()).into_iter().next(),
+        ];
+        for kind in kinds {
+            let texts = Vec::from_iter(series.rounds.iter().filter_map(kind));
+            let share = match series.rounds.len() {
+                1 => String::new(),
+                rounds => format!(", in {} of {rounds} rounds", texts.len()),
+            };
+            warnings.extend(texts.first().map(|text| format!("{}{share}: {text}", series.label)));
+        }
+    }
+    if comparison.may_have_drifted() {
+        warnings.push(
+            "the rounds did not take turns, so a change of the machine between the results can look like a \
+             difference; see `loadgen compare --help`"
+                .into(),
+        );
+    }
+    warnings
+}
+
+/// Returns the run that stands for each result: at the common rate, if there is one.
+pub(super) fn shown_runs(comparison: &Comparison) -> Vec<(String, &RunResult)> {
+    let rounds = comparison.series.iter().map(|series| (series.label.clone(), series.shown()));
+    rounds
+        .map(|(label, round)| (label, comparison.common_rate.and_then(|it| round.at(it)).unwrap_or(round.run())))
+        .collect()
+}
+
+/// Returns the numbers of the shown runs, without ratios, and the differences between their setups.
+pub(super) fn details(comparison: &Comparison) -> Vec<Table> {
+    let runs = shown_runs(comparison);
+    let mut rows = vec![
+        row("result", runs.iter().map(|(_, run)| summary::status(run.ok).into())),
+        row("limited by", comparison.series.iter().map(|series| series.shown().limit().resource.name().into())),
+    ];
+    let mut add = |label: &str, value: fn(&Measurements) -> Option<f64>| {
+        if runs.iter().any(|(_, run)| value(&run.measured) > Some(0.0)) {
+            rows.push(row(label, runs.iter().map(|(_, run)| optional(value(&run.measured)))));
+        }
+    };
+    add("records/s", |it| it.throughput.records_per_s);
+    add("MB/s", |it| it.throughput.mb_per_s);
+    if comparison.common_rate.is_some() {
+        add("produce p99.9, ms", |it| it.latency.p99_9_ms);
+        add("produce max, ms", |it| it.latency.max_ms);
+        add("end-to-end p50, ms", |it| it.end_to_end.as_ref()?.p50_ms);
+        add("own delay p99, ms", |it| it.scheduling_delay.as_ref()?.p99_ms);
+    }
+    add("longest gap, s", |it| Some(it.longest_gap_s()));
+    add("own CPU-s/GB", |it| it.own_cpu.as_ref()?.per_gb);
+    let has_rounds = comparison.series.iter().any(|series| series.rounds.len() > 1);
+    let header = row(if has_rounds { "one round of each" } else { "" }, runs.iter().map(|(label, _)| label.clone()));
+    let mut differences = summary::differences(&runs);
+    differences.rows.retain(|row| !comparison.has_sweeps() || row[0] != "producerRate");
+    [Table { header, rows }, differences].into_iter().filter(|table| !table.rows.is_empty()).collect()
+}
+
+/// Says which round the rest of a report shows.
+pub(super) fn shown_round(series: &Series) -> String {
+    let shown = series.shown();
+    let number = series.rounds.iter().take_while(|round| !std::ptr::eq(*round, shown)).count() + 1;
+    let reason = if shown.failure().is_none() && shown.run().ok { "the median" } else { "which did not pass" };
+    format!("The details are those of round {number} of {}, {reason}.", series.rounds.len())
+}
+
+/// The answer of a tuning session.
+pub(super) struct Advice {
+    pub(super) headline: String,
+    pub(super) reason: String,
+    /// The flags to copy, each with a heading.
+    pub(super) flags: Vec<(String, String)>,
+}
+
+impl Advice {
+    /// `comparison` must be ranked, and have at least two results.
+    pub(super) fn new(comparison: &Comparison, session: &Session) -> Advice {
+        let all = &comparison.series;
+        let is_complete = |metric: &&Metric| {
+            metric.is_main
+                && metric.samples.iter().zip(all).all(|(it, of)| it.mean().is_some() || of.obstacle().is_some())
+        };
+        let Some(metric) = comparison.metrics.first().filter(is_complete) else {
+            let reason = "Rounds failed, or ended before they found the highest rate. See the warnings.".into();
+            return Advice { headline: "The plans cannot be ranked".into(), reason, flags: Vec::new() };
+        };
+        let goal = match session.max_p99_ms {
+            Some(ms) => format!("the highest rate within a p99 of {}", short_ms(ms)),
+            None if metric.is_rate => "the highest rate".into(),
+            None => format!("the lowest p99 at {} records/s", optional(comparison.common_rate)),
+        };
+        let best = &all[0].label;
+        let tied = (1..all.len()).filter(|&index| metric.judge(index).is_some_and(|it| it != Judgement::Worse));
+        let tied = Vec::from_iter(tied.map(|index| format!("\"{}\"", all[index].label)));
+        let rounds = plural(all[0].rounds.len(), "round");
+        let mut reason = format!("In {rounds}, \"{best}\" averaged {}.", cells(metric, 0).mean);
+        let second = metric.samples[1].ratio;
+        if let Some(ratio) = second {
+            let side = if metric.is_rate { "lower" } else { "higher" };
+            let noise = if metric.judge(1) == Some(Judgement::Worse) { "more than" } else { "within" };
+            let change = percent((ratio.estimate - 1.0).abs());
+            reason += &format!(" \"{}\" was {change} {side}, which is {noise} the noise.", all[1].label);
+        }
+        if !tied.is_empty() {
+            reason += " More --rounds or a longer --duration can resolve smaller differences.";
+        }
+        let limit = all[0].shown().limit();
+        if ![Resource::OfferedRate, Resource::Unknown].contains(&limit.resource) {
+            reason += &format!(" The limit of \"{best}\" was {}.", limit.resource.name());
+        }
+        if tied.len() == all.len() - 1 {
+            let flags = flags_to_copy("No reason to change from the first plan", &session.plans[0]);
+            return Advice { headline: format!("The plans are not distinguishable for {goal}"), reason, flags };
+        }
+        let headline = match second {
+            None => format!("Only \"{best}\" passed every round"),
+            Some(_) if tied.is_empty() => format!("\"{best}\" has {goal}"),
+            Some(_) => format!("\"{best}\" ties with {} for {goal}", tied.join(" and ")),
+        };
+        Advice { headline, reason, flags: flags_to_copy("Start the broker with", session.plan(best)) }
+    }
+}
+
+fn flags_to_copy(heading: &str, plan: &BrokerPlan) -> Vec<(String, String)> {
+    let whole =
+        plan.whole_machine_flags.clone().map(|it| ("On a machine without loadgen (not measured)".to_owned(), it));
+    [(heading.to_owned(), plan.describe_flags().to_owned())].into_iter().chain(whole).collect()
+}

@@ -1,0 +1,125 @@
+//! Rounds and comparisons. Most results here are copies of one real run with other numbers.
+
+use serde_json::{Value, json};
+
+use super::{Fault, Lab, RUN, State, THOUSAND};
+
+const NOISE: [f64; 4] = [1.0, 1.02, 0.98, 1.01];
+
+struct Results {
+    lab: Lab,
+    template: Value,
+}
+
+impl Results {
+    fn new() -> Results {
+        let lab = Lab::new(State::default());
+        let mut template = lab.run(&format!("{RUN} {THOUSAND}"), 0);
+        template["caveats"] = json!([]);
+        // Decoding histograms takes most of these tests' time.
+        template["end_to_end"] = Value::Null;
+        template["scheduling_delay"] = Value::Null;
+        Results { lab, template }
+    }
+
+    fn closed_loop(&self, started_ms: u64, rate: f64) -> Value {
+        let mut run = self.template.clone();
+        run["started_unix_ms"] = json!(started_ms);
+        run["records_per_s"] = json!(rate);
+        run
+    }
+
+    fn open_loop(&self, rate: f64, p99_ms: f64) -> Value {
+        let mut run = self.closed_loop(0, rate);
+        run["offered_records_per_s"] = json!(rate);
+        run["settings"]["producerRate"] = json!(rate);
+        run["latency"]["p99_ms"] = json!(p99_ms);
+        run
+    }
+
+    /// Returns rounds around `rate` that start every 10 ms.
+    fn rounds(&self, first_ms: u64, rate: f64) -> Value {
+        let rounds =
+            NOISE.iter().zip(0u64..).map(|(noise, index)| self.closed_loop(first_ms + 10 * index, rate * noise));
+        json!({"rounds": Vec::from_iter(rounds)})
+    }
+
+    /// Saves two results as a.json and b.json, and returns the output of `command` as one line.
+    fn output(&self, command: &str, a: &Value, b: &Value) -> String {
+        self.lab.write("a.json", &a.to_string());
+        self.lab.write("b.json", &b.to_string());
+        let output = self.lab.bare_command(command).output().unwrap();
+        assert!(output.stderr.is_empty(), "{output:?}");
+        Vec::from_iter(String::from_utf8_lossy(&output.stdout).split_whitespace()).join(" ")
+    }
+
+    fn compare(&self, a: &Value, b: &Value) -> String {
+        self.output("compare a.json b.json", a, b)
+    }
+}
+
+#[test]
+fn rounds_are_saved_and_end_at_a_failure() {
+    let lab = Lab::new(State::default());
+    let result = lab.run(&format!("{RUN} {THOUSAND} --rounds 2 --html page"), 0);
+    assert_eq!(result["rounds"].as_array().unwrap().len(), 2);
+    assert!(lab.read("page").contains("of 2, the median") && lab.broker.state().topics.is_empty());
+    assert!(lab.output("compare result.json result.json").contains("not distinguishable"));
+    drop(lab);
+    let result = Lab::with_fault(Fault::Duplicate, 500).run(&format!("{RUN} {THOUSAND} --rounds 2"), 1);
+    assert!(result["ok"] == false && result["rounds"].as_array().unwrap().len() == 1);
+}
+
+#[test]
+fn a_difference_needs_rounds_that_all_passed() {
+    let results = Results::new();
+    let single = results.compare(&results.closed_loop(0, 100.0), &results.closed_loop(1, 70.0));
+    assert!(single.contains("0.70× noise unknown") && !single.contains("p99"), "{single}");
+    let base = results.rounds(0, 100.0);
+    let slower = results.compare(&base, &results.rounds(5, 70.0));
+    assert!(slower.ends_with("b is worse than a in rate.") && !slower.contains("take turns"), "{slower}");
+    let later = results.compare(&base, &results.rounds(100, 97.0));
+    assert!(later.ends_with("b is not distinguishable from a.") && later.contains("did not take turns"), "{later}");
+    let mut faster = results.rounds(5, 200.0);
+    faster["rounds"][2]["failures"] = json!({"count": 1, "first": ["a record is missing"]});
+    let failed = results.compare(&base, &faster);
+    assert!(failed.contains("1 of 4 rounds failed: a record is missing") && !failed.contains('×'), "{failed}");
+}
+
+#[test]
+fn latency_is_compared_only_at_equal_rates() {
+    let results = Results::new();
+    let runs = results.compare(&results.open_loop(100.0, 1.0), &results.open_loop(200.0, 2.0));
+    assert!(runs.starts_with("warning: the workloads differ in producerRate") && !runs.contains('×'), "{runs}");
+    let sweep = |capacity: f64| {
+        let steps = [100.0, 200.0, 400.0].map(|rate: f64| {
+            let mut run = results.open_loop(rate, rate / 100.0);
+            run["overloaded"] = json!(rate > capacity);
+            json!({"sustained": rate <= capacity, "run": run})
+        });
+        let limit = &results.template["limit"];
+        json!({"format_version": 2, "ok": true, "conclusion": "", "caveats": [], "limit": limit, "steps": steps})
+    };
+    let sweeps = results.compare(&sweep(100.0), &sweep(200.0));
+    assert!(sweeps.contains("b 200 records/s 2.00×") && !sweeps.contains("workloads differ"), "{sweeps}");
+    assert!(sweeps.contains("p99 at 100 records/s; lower is better a 1.00 ms b 1.00 ms 1.00×"), "{sweeps}");
+}
+
+#[test]
+fn a_plan_is_recommended_only_for_a_real_lead() {
+    let results = Results::new();
+    let plans = ["a", "b"].map(|name| {
+        let file = format!("{name}.json");
+        let flags = format!("--{name}");
+        json!({"name": name, "flags": flags, "shards": [0], "network": [], "metadata": 0, "results": [file]})
+    });
+    let cpus = json!([{"cpu": 0, "core": 0, "node": 0}]);
+    let session = json!({"command_line": [], "cpus": cpus, "load_cpus": [1], "warnings": [], "plans": plans});
+    results.lab.write("session", &session.to_string());
+    let rank = |rate| results.output("rank session --html page", &results.rounds(0, 100.0), &results.rounds(5, rate));
+    let clear = rank(150.0);
+    assert!(clear.contains("\"b\" has the highest rate") && clear.contains("Start the broker with: --b"), "{clear}");
+    assert!(results.lab.read("page").contains("shard + metadata"));
+    let close = rank(101.0);
+    assert!(close.contains("The plans are not distinguishable") && close.contains("first plan: --a"), "{close}");
+}

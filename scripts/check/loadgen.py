@@ -203,7 +203,9 @@ def check_pages():
     loadgen("sweep", f"sweep {BRIEF} --max-rate 4000")
     execute(LOADGEN, "compare", "run.json", "lz4.json", "--html", "compare.html")
     execute(LOADGEN, "compare", "sweep.json", "sweep.json", "--html", "compare-sweeps.html")
-    for name, charts in {"run": 5, "sweep": 4, "compare": 6}.items():
+    # A machine that is too slow for the rate gets no charts of latency.
+    has_latency = "Latency is not compared" not in Path("compare.html").read_text()
+    for name, charts in {"run": 5, "sweep": 4, "compare": 6 if has_latency else 3}.items():
         dom, messages = open_page(name)
         assert not messages, messages
         assert dom.count('<svg class="chart"') == charts and "NaN" not in dom, f"{name}.html has missing charts"
@@ -258,7 +260,11 @@ def check_measure():
         two_cpus = {"preexec_fn": lambda: os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:2])}
         os.environ["PATH"] = f"{Path(LOADGEN).parent}:{os.environ['PATH']}"
         output = execute(*command, **two_cpus).stdout
-        assert "Best flags" in output and "imited by" in Path("corelog-tune.html").read_text(), output
+        assert "--metadata-cores" in output and "imited by" in Path("corelog-tune.html").read_text(), output
+        plans = ["--plan", "plain: --shards 1", "--plan", f"polling: --shards 1 --spin-us 50 --journal-dir {scratch}"]
+        output = execute(*command, *plans, "--workload", "simple", "--", "--rate", "200", **two_cpus).stdout
+        assert "polling" in output and "workloads differ" not in output, output
+        assert "What each CPU does" in Path("corelog-tune.html").read_text()
         with process(command, stderr=subprocess.PIPE, **two_cpus) as tune:
             wait_until("loadgen runs", lambda: list(Path(scratch).glob("*/loadgen.log")))
             tune.send_signal(signal.SIGINT)

@@ -39,8 +39,8 @@ pub struct TuneArgs {
     /// Restore the kernel settings that --apply saved. Needs root
     #[arg(long, conflicts_with = "apply")]
     revert: bool,
-    /// Try several plans for --cores and --metadata-cores with temporary brokers and loadgen, and print the best. Takes
-    /// a few minutes, and needs an idle machine
+    /// Compare plans with temporary brokers and loadgen, and print the best flags. Takes some minutes, and needs an
+    /// idle machine. Example: corelog tune --measure --plan '--cores 1-3' --plan '--cores 1-7'
     #[arg(long, conflicts_with_all = ["apply", "revert"])]
     measure: bool,
     #[command(flatten)]

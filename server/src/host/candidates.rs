@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::{Host, cpus};
+use crate::config::Settings;
 use crate::cores::{CorePlan, Topology};
 
 /// loadgen gets one in this many physical cores.
@@ -126,4 +127,28 @@ pub(crate) fn candidates(host: &Host) -> Result<Candidates, String> {
         }
     }
     Ok(Candidates { load_cpus, plans })
+}
+
+/// Returns the CPUs of loadgen for the user's `plans`. They avoid the physical cores that any plan names, or else those
+/// CPUs, or else the CPUs of `--cores`. If no CPU is left, they are the `usual` ones, which also come first otherwise.
+pub(crate) fn load_cpus_beside(host: &Host, plans: &[Settings], usual: Vec<usize>) -> Vec<usize> {
+    let topology = cpus::topology(host);
+    let serving = BTreeSet::from_iter(plans.iter().flat_map(|it| it.cores.iter().chain(&it.network_cores)).flatten());
+    let metadata = plans.iter().flat_map(|it| &it.metadata_cores).flatten();
+    let named = BTreeSet::from_iter(metadata.chain(serving.iter().copied()));
+    let cores = BTreeSet::from_iter(named.iter().filter_map(|cpu| topology.permitted.get(*cpu)));
+    let with_siblings = topology.permitted.iter().filter(|(_, core)| cores.contains(core)).map(|(cpu, _)| cpu);
+    // One thread for each shard is enough. A plan without --cores needs the free CPUs itself.
+    let sizes: Option<Vec<usize>> = plans.iter().map(|it| it.cores.as_ref().map(Vec::len)).collect();
+    let wanted = sizes.and_then(|sizes| sizes.into_iter().max()).unwrap_or(usual.len());
+    for taken in [BTreeSet::from_iter(with_siblings), named, serving] {
+        let mut free = Vec::from_iter(topology.inherited.iter().rev().filter(|cpu| !taken.contains(cpu)).copied());
+        free.sort_by_key(|cpu| !usual.contains(cpu));
+        free.truncate(wanted);
+        free.sort_unstable();
+        if !free.is_empty() {
+            return free;
+        }
+    }
+    usual
 }

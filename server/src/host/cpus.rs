@@ -21,7 +21,7 @@ pub fn topology(host: &Host) -> Topology {
 }
 
 /// Maps each CPU to its NUMA node. Empty if the kernel reports no nodes.
-pub(super) fn numa_nodes(host: &Host) -> BTreeMap<usize, usize> {
+pub(crate) fn numa_nodes(host: &Host) -> BTreeMap<usize, usize> {
     let mut nodes = BTreeMap::new();
     for node in host.list("/sys/devices/system/node").iter().filter_map(|it| it.strip_prefix("node")?.parse().ok()) {
         let cpus = host.cpu_list(format!("/sys/devices/system/node/node{node}/cpulist"));

@@ -11,7 +11,7 @@ use clap::Parser;
 use corelog_broker::stats::report::{CpuQuotaReport, CpuReport, ThreadTimes};
 use engine_runtime::io::linux::CoreSpec;
 
-use super::candidates::candidates;
+use super::candidates::{candidates, load_cpus_beside};
 use super::changes::{self, Reverted, SAVED_FILE};
 use super::checks::Verdict::{self, Fail, Pass, Warn};
 use super::checks::{self, Finding};
@@ -542,6 +542,21 @@ fn measurement_tries_the_plans_that_the_topology_allows() {
         ]
     );
     assert_eq!(candidates(&two_sockets.0).unwrap().plans[1].whole.flags(), "--cores 1-15 --metadata-cores 0");
+}
+
+#[test]
+fn loadgen_avoids_the_cpus_of_all_plans() {
+    let machine = Machine::new(1, 8, 16);
+    for (plans, expected) in [
+        (["--shards 2", "--spin-us 50"], "6-7,14-15"),
+        (["--cores 4-7", "--cores 2-3 --metadata-cores 0"], "1,9"),
+        (["--cores 0-7", "--cores 0-3"], "8-15"),
+        (["--cores 1-15 --metadata-cores 0", "--cores 1-3"], "0"),
+        (["--cores 0-15", "--cores 0"], "6-7,14-15"),
+    ] {
+        let usual = candidates(&machine.0).unwrap().load_cpus;
+        assert_eq!(CoreList(&load_cpus_beside(&machine.0, &plans.map(settings), usual)).to_string(), expected);
+    }
 }
 
 fn pinning(machine: &Machine, flags: &str) -> Result<(Verdict, String), String> {

@@ -14,6 +14,8 @@ import urllib.parse
 import urllib.request
 from pathlib import Path
 
+import wire
+from brokers import wait_until
 from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
@@ -27,6 +29,9 @@ CLIENT = {"bootstrap.servers": f"127.0.0.1:{PORT}", "log_level": 2}
 # A group name is any text, and must not be able to break the exposition format.
 GROUP = 'slow "group"\\\n'
 TIMEOUT_S = 90
+CLUSTER = ROOT / "scripts" / "cluster.sh"
+# An alert that was written for Kafka.
+KAFKA_ALERT = {"alert": "UnderReplicated", "expr": "kafka_server_replicamanager_underreplicatedpartitions > 0"}
 
 
 def run(*command, **options):
@@ -53,8 +58,8 @@ def query(expression):
 
 def check_rules():
     """Checks that each alert passes a test and has a runbook entry. Returns the metrics that the alerts use."""
-    run("promtool", "check", "rules", FILES / "alerts.yml")
-    run("promtool", "test", "rules", FILES / "alerts.test.yml")
+    run("promtool", "check", "rules", FILES / "alerts.yml", FILES / "kafka-names.yml")
+    run("promtool", "test", "rules", FILES / "alerts.test.yml", FILES / "kafka-names.test.yml")
     rules, tests = (FILES / "alerts.yml").read_text(), (FILES / "alerts.test.yml").read_text()
     sections = (ROOT / "server" / "docs" / "runbook.md").read_text().split("\n## ")[1:]
     runbook = dict(section.split("\n", 1) for section in sections)
@@ -123,10 +128,11 @@ def create_mirror():
 
 
 def start_prometheus(folder):
-    scrape = {"job_name": "corelog", "static_configs": [{"targets": METRICS}]}
+    scrape = {"job_name": "corelog", "static_configs": [{"targets": METRICS, "labels": {"site": "east"}}]}
+    (folder / "kafka.yml").write_text(json.dumps({"groups": [{"name": "kafka", "rules": [KAFKA_ALERT]}]}))
     config = {
         "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
-        "rule_files": [str(FILES / "alerts.yml")],
+        "rule_files": [str(FILES / "alerts.yml"), str(FILES / "kafka-names.yml"), str(folder / "kafka.yml")],
         "scrape_configs": [scrape],
     }
     (folder / "prometheus.yml").write_text(json.dumps(config))
@@ -150,6 +156,8 @@ def check_cluster(alert_metrics):
         # The certificate is valid for two days.
         'ALERTS{alertname="CorelogCertificateExpiring", alertstate="firing"}',
     ]
+    kafka_names = re.findall(r"- record: (\w+)", (FILES / "kafka-names.yml").read_text())
+    facts += [f'{name}{{site="east"}}' for name in kafka_names]
     empty, deadline = panels + alert_metrics + facts, time.monotonic() + TIMEOUT_S
     while empty and time.monotonic() < deadline:
         traffic.produce()
@@ -165,16 +173,50 @@ def check_cluster(alert_metrics):
     groups = json.loads(get(f"http://{PROMETHEUS}/api/v1/rules"))["data"]["groups"]
     failed = [rule for group in groups for rule in group["rules"] if rule["health"] != "ok"]
     assert not failed, f"Prometheus cannot evaluate these rules: {failed}"
-    false_alarms = query('ALERTS{alertstate="firing", alertname!="CorelogCertificateExpiring"}')
+    false_alarms = query('ALERTS{alertstate="firing", alertname=~"Corelog.*", alertname!="CorelogCertificateExpiring"}')
     assert not false_alarms, f"alerts fire on a healthy cluster: {false_alarms}"
     print(f"{len(panels)} dashboard queries and {len(alert_metrics)} metrics of alerts return data")
+
+
+def wait_for(*expressions):
+    for expression in expressions:
+        wait_until(expression, lambda: query(expression), TIMEOUT_S)
+
+
+def check_kafka_names():
+    """Stops a node, and then moves its only copy of a partition by an unclean election."""
+    firing = 'ALERTS{alertname="UnderReplicated", alertstate="firing", site="east"}'
+    unclean_elections = "sum(kafka_controller_controllerstats_uncleanleaderelections_total)"
+    admin = AdminClient(CLIENT)
+    admin.create_topics([NewTopic("lonely", 1, replica_assignment=[[2]])])["lonely"].result()
+    wait_for(
+        f"absent({firing})",
+        "sum(kafka_server_replicamanager_leadercount) == sum(kafka_topic_partitions)",
+        'sum(kafka_topic_partitions{topic="lonely"})',
+        "sum(kafka_cluster_partition_atminisr) < 6",
+    )
+    run(CLUSTER, "kill", 2)
+    wait_for(
+        firing,
+        "sum(kafka_controller_kafkacontroller_activecontrollercount) == 1",
+        "sum(kafka_controller_kafkacontroller_offlinepartitionscount) == scalar(max(corelog_offline_partitions)) > 0",
+        "sum(kafka_cluster_partition_atminisr) >= 6",
+        f"{unclean_elections} == 0",
+    )
+    print("an alert on Kafka's name for under-replicated partitions fires when a node stops")
+    client = wire.Client(PORT)
+    move = {"Name": "lonely", "Partitions": [{"PartitionIndex": 0, "Replicas": [0]}]}
+    client.request("AlterPartitionReassignments", 0, {"TimeoutMs": 30_000, "Topics": [move]})
+    partition = {"Topic": "lonely", "Partitions": [0]}
+    client.request("ElectLeaders", 2, {"ElectionType": 1, "TopicPartitions": [partition], "TimeoutMs": 30_000})
+    wait_for(f"{unclean_elections} == 1")
 
 
 def main():
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     alert_metrics = check_rules()
     with tempfile.TemporaryDirectory(prefix="corelog-monitoring-") as name:
-        folder, cluster = Path(name), ROOT / "scripts" / "cluster.sh"
+        folder = Path(name)
         run(BROKER, "cert", folder / "certs", "--node", "127.0.0.1", "--days", 2, stdout=subprocess.DEVNULL)
         tls = f"--tls-cert {folder}/certs/node-127.0.0.1.pem --tls-ca {folder}/certs/ca.pem"
         cpus = sorted(os.sched_getaffinity(0))
@@ -188,14 +230,15 @@ def main():
         source = start_source(folder)
         prometheus = start_prometheus(folder)
         try:
-            run(cluster, "start", 3)
+            run(CLUSTER, "start", 3)
             create_mirror()
             check_cluster(alert_metrics)
+            check_kafka_names()
         finally:
             for process in prometheus, source:
                 process.kill()
                 process.wait()
-            run(cluster, "wipe")
+            run(CLUSTER, "wipe")
 
 
 if __name__ == "__main__":

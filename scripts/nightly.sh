@@ -29,7 +29,7 @@ export CARGO_INCREMENTAL=0 REQUIRE_IO_URING=1
 ALL_STEPS=(deny advisories models strict-tests release-scripts planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds
   combined-seeds mirror-seeds schema-seeds gray-matrix large-failover requests http-requests http-api fuzz faults kill9
   kill-streams flink burrow mirror rolling mixed-cluster acl-ranges storms gray power-cut large-machines old-kernel aarch64
-  many-cpus no-io-uring epoll log-cleanup cli explain avro-compatibility workflows deploy soak)
+  many-cpus no-io-uring epoll log-cleanup redpanda tiered-azure cli explain avro-compatibility workflows deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -89,7 +89,8 @@ step_combined_seeds() {
   SEEDS=${COMBINED_SEEDS:-1000} cargo_test --test simulation -- features_work_in_combination
 }
 step_mirror_seeds() {
-  SEEDS=${MIRROR_SEEDS:-500} cargo_test --test simulation -- mirror_takes_over mirror_survives random_bytes_in_responses
+  SEEDS=${MIRROR_SEEDS:-500} cargo_test --test simulation -- mirror_takes_over mirror_survives \
+    random_bytes_in_responses random_transactions_with_gaps
 }
 step_schema_seeds() { SEEDS=${SCHEMA_SEEDS:-300} cargo_test --test simulation -- registries_never_give; }
 step_gray_matrix() { cargo_test --test simulation -- replicated::gray:: --nocapture; }
@@ -193,6 +194,8 @@ step_epoll() {
   CYCLES=15 CORELOG_DIRECT_IO=off scripts/chaos/kill9.sh
 }
 step_log_cleanup() { install_missing javac:default-jdk-headless mvn:maven; build_release; scripts/interop/log-cleanup.sh; }
+step_redpanda() { scripts/check/redpanda.sh; }
+step_tiered_azure() { install_missing node:nodejs npm:npm; scripts/check/tiered-azure.sh; }
 step_cli() { install_missing java:default-jdk-headless mvn:maven; build_release; scripts/interop/cli.sh; }
 step_explain() { scripts/check/explain.sh; }
 step_avro_compatibility() { install_missing javac:default-jdk-headless mvn:maven; scripts/check/avro-compatibility.sh; }

@@ -8,4 +8,4 @@ source "$ROOT/scripts/lib/python-client.sh"
 source "$ROOT/scripts/lib/minio.sh"
 source "$ROOT/scripts/lib/binaries.sh"
 use_binary BROKER corelog release
-exec "$PYTHON" "$ROOT/scripts/check/tiered-s3.py" "$BROKER"
+exec "$PYTHON" "$ROOT/scripts/check/tiered_store.py" "$BROKER" minio

@@ -290,6 +290,7 @@ fn planted_bugs_of_the_schema_registry_are_found_by_scenarios() {
     assert_detected(&[
         (Bug::RegistryAppendsWithoutCondition, schemas::race_for_an_id, "names two schemas"),
         (Bug::RegistryForgetsNextId, schemas::compact_the_highest_id, "names two schemas"),
+        (Bug::RegistryReservesNoIds, schemas::delete_the_topic, "names two schemas"),
         (Bug::RegistryAnswersWithoutCatchingUp, schemas::look_up_a_new_id, "schema is missing"),
         (Bug::RegistryTrustsStaleMetadata, schemas::ask_an_isolated_broker, "schema is missing"),
     ]);

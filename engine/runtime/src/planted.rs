@@ -776,6 +776,8 @@ pub enum Bug {
     /// Deliberate bug: the schema registry begins with id 1 in a cluster that has restored or mirrored records without
     /// their schemas (G11).
     RegistryRestartsIds,
+    /// Deliberate bug: the schema registry uses ids that the metadata has not reserved (G11).
+    RegistryReservesNoIds,
     /// Deliberate bug: an initial voter forms a cluster without asking the other bootstrap servers (F10).
     BootstrapWithoutWitnesses,
     /// Deliberate bug: a consumer gets evicted records only if it fetches again before the loaded block expires (TS19).

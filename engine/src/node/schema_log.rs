@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use engine_control::controller::placement::internal_replication_factor;
+use engine_control::controller::schemas::can_reserve_ids;
 use engine_control::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest, NewTopic};
 use engine_coordinator::coordinator::CoordinatorKind;
 use engine_metadata::metadata::MetadataImage;
@@ -53,6 +54,15 @@ pub enum LogRequest {
     TakeOver,
     /// Waits until the broker has applied all committed metadata, including the ACLs.
     SyncMetadata,
+    /// Extends [`Page::reserved_ids`] (G11).
+    ReserveIds {
+        /// The topic's id, in its text form.
+        topic_id: String,
+        /// The registry needs the ids below this one.
+        end: i64,
+    },
+    /// Asks where the broker serves the registry's REST API. Any client may send this request.
+    Locate,
 }
 
 /// The place from which a reader continues.
@@ -134,6 +144,38 @@ pub struct Page {
     pub mirrored_since_ms: i64,
     /// The topic's `delete.retention.ms`.
     pub delete_retention_ms: i64,
+    /// The schema ids that the metadata has reserved for the topic. `None` at level 1.
+    #[serde(default)]
+    pub reserved_ids: Option<ReservedIds>,
+}
+
+/// The schema ids that a topic may assign (G11).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReservedIds {
+    /// The lower ids may have named the schemas of a deleted topic, or of the cluster before its restore.
+    pub start: i64,
+    /// The first id that is not reserved.
+    pub end: i64,
+}
+
+/// The port on which a broker serves the REST API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RegistryPort {
+    /// The number of the port.
+    pub number: u16,
+    /// True for the port of `--schema-registry`, and false for the HTTP port.
+    pub is_own: bool,
+    /// True if the port accepts no plaintext.
+    pub needs_tls: bool,
+}
+
+/// The reply to [`LogRequest::Locate`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Location {
+    /// `None` if the broker does not serve the REST API.
+    pub port: Option<RegistryPort>,
+    /// True if the broker knows the topic.
+    pub has_topic: bool,
 }
 
 /// The body of a CorelogSchemas response.
@@ -148,6 +190,8 @@ pub enum LogReply {
     Redirect(i32),
     /// The change is made.
     Done,
+    /// The place of the REST API.
+    Location(Location),
 }
 
 fn stopping() -> ApiError {
@@ -162,17 +206,28 @@ fn check(error: ErrorCode) -> Result<(), ApiError> {
 }
 
 /// Performs `request`, and returns the reply with the batches that were read. `batch` is the batch to append.
+/// `port` is that of this broker.
 ///
 /// # Errors
 /// [`CONFLICT`], or the error of the partition or the controller. After any other error of an append, the batch may
 /// still enter the log.
-pub async fn serve(core: &Core, request: LogRequest, batch: Bytes) -> Result<(LogReply, Vec<Bytes>), ApiError> {
+pub async fn serve(
+    core: &Core,
+    request: LogRequest,
+    batch: Bytes,
+    port: Option<RegistryPort>,
+) -> Result<(LogReply, Vec<Bytes>), ApiError> {
     match request {
         LogRequest::Read(position) => return read(core, position).await,
         LogRequest::Append(condition) => append(core, &condition, batch).await?,
         LogRequest::Create => create(core).await?,
         LogRequest::TakeOver => take_over(core).await?,
         LogRequest::SyncMetadata => sync_metadata(core).await?,
+        LogRequest::ReserveIds { topic_id, end } => reserve_ids(core, &topic_id, end).await?,
+        LogRequest::Locate => {
+            let has_topic = core.image().topic(TOPIC).is_some();
+            return Ok((LogReply::Location(Location { port, has_topic }), Vec::new()));
+        }
     }
     Ok((LogReply::Done, Vec::new()))
 }
@@ -196,6 +251,16 @@ async fn sync_metadata(core: &Core) -> Result<(), ApiError> {
         core.io().sleep(METADATA_POLL_INTERVAL).await;
     }
     Ok(())
+}
+
+async fn reserve_ids(core: &Core, topic_id: &str, end: i64) -> Result<(), ApiError> {
+    let image = core.image();
+    let topic = image.topic(TOPIC).filter(|topic| topic.id.to_string() == topic_id && can_reserve_ids(&image));
+    let Some(topic) = topic else { return check(CONFLICT) };
+    match core.controller(ControllerRequest::ReserveSchemaIds { topic_id: topic.id, end }).await {
+        Some(ControllerReply::Done(result)) => result,
+        _ => Err(stopping()),
+    }
 }
 
 fn writer_of(image: &MetadataImage, topic: &Topic) -> Writer {
@@ -267,6 +332,7 @@ pub(super) async fn read(core: &Core, position: ReadPosition) -> Result<(LogRepl
     };
     let offset = part.high_watermark.max(listed[0].offset);
     let config = TopicConfig::resolve(&topic.configs, &image.broker_values(&core.config().settings));
+    let ids = image.schema_ids.of(topic.id);
     let page = Page {
         end: AppendCondition { topic_id: topic.id.to_string(), leader_epoch: current_leader_epoch, offset },
         has_diverged,
@@ -276,6 +342,7 @@ pub(super) async fn read(core: &Core, position: ReadPosition) -> Result<(LogRepl
         generation: Position::of(&image).restores,
         mirrored_since_ms: mirrored.map_or(0, |it| it.since_ms),
         delete_retention_ms: config.delete_retention_ms,
+        reserved_ids: can_reserve_ids(&image).then_some(ReservedIds { start: ids.start, end: ids.end }),
     };
     Ok((LogReply::Page(page), if has_diverged { Vec::new() } else { part.records }))
 }

@@ -106,6 +106,8 @@ pub struct SharedState {
     pub mirrors: Arc<engine::mirror::NodeMirrors>,
     /// The schema registry, for the validation of produced records. Set before the cores start.
     pub subject_ids: SharedSubjectIds,
+    /// The port of the schema registry, if the node serves it. Set before the cores start.
+    pub registry_port: OnceLock<engine::node::schema_log::RegistryPort>,
     /// The memory budget of the HTTP server.
     pub http_memory: Arc<HttpMemory>,
     /// The identity of this process in inter-node frames. Set before clients can connect, except on a single node.

@@ -12,13 +12,11 @@ use crate::records::{Fields, Key, MAX_VALUE_BYTES, Record, Setting, Version};
 use crate::reply::Body;
 use crate::request::{Change, ChangeKind, Parameters, Selector, Submitted};
 use crate::schema::{Name, Schema, SchemaKey};
-use crate::session::Session;
+use crate::session::{Scope, Session};
 use crate::state::State;
 
 /// The size after which the permanent deletion of a subject continues in another batch.
 const MAX_TOMBSTONE_BYTES: usize = PAGE_BYTES;
-/// The most live records on a node of any size, in bytes. One backup can hold them.
-const MAX_RECORD_BYTES: usize = 96 << 20;
 
 /// The decision on a change.
 #[derive(Debug)]
@@ -77,26 +75,6 @@ fn next_version(state: &State, subject: &str) -> Result<i32, Error> {
     last.checked_add(1).ok_or_else(|| Error::not_permitted(format!("Subject {subject} has the highest version.")))
 }
 
-/// Checks that no version which stays refers to a version (G5). A soft-deleted version still decodes records, so it
-/// counts against a permanent deletion. The versions of `leaving` do not count.
-fn check_unreferenced(
-    state: &State,
-    subject: &str,
-    number: i32,
-    is_permanent: bool,
-    leaving: Option<&str>,
-) -> Result<(), Error> {
-    let stays = |(user, number): (&Name, i32)| {
-        Some(&**user) != leaving && state.version(user, number).is_some_and(|it| is_permanent || !it.is_deleted)
-    };
-    let Some(id) = state.referrers_of(subject, number).find(|id| state.users_of(*id).any(stays)) else { return Ok(()) };
-    let how = if is_permanent { " permanently" } else { "" };
-    Err(Error::new(
-        error::REFERENCED,
-        format!("Schema {id} has a reference to version {number} of {subject}. First delete its versions{how}."),
-    ))
-}
-
 /// Returns the records that remove everything of a subject but its versions.
 fn subject_tombstones(state: &State, subject: &Name) -> Vec<Record> {
     let is_set = |setting: &Setting| state.own_setting(*setting, Some(subject)).is_some();
@@ -109,32 +87,55 @@ impl Session<'_> {
     /// Decides on `change` for the state of `view`.
     pub(crate) fn plan(&self, view: &View, change: &Change) -> Result<Plan, Error> {
         let parameters = &change.parameters;
-        let is_permanent = parameters.is_set("permanent");
         match &change.kind {
             ChangeKind::Register(subject, submitted) => self.register(view, subject, submitted, parameters),
-            ChangeKind::DeleteVersion(subject, selector) => self.delete_version(view, subject, *selector, is_permanent),
-            ChangeKind::DeleteSubject(subject) => self.delete_subject(view, subject, is_permanent),
+            ChangeKind::DeleteVersion(subject, selector) => self.delete_version(view, subject, *selector, parameters),
+            ChangeKind::DeleteSubject(subject) => self.delete_subject(view, subject, parameters),
             ChangeKind::Set(setting, subject, fields) => self.set(view, *setting, subject, fields, parameters),
             ChangeKind::Unset(setting, subject) => self.unset(view, *setting, subject),
             ChangeKind::TakeOver => unreachable!("taking the topic over appends no records"),
         }
     }
 
-    /// Checks that the state may grow (G18).
-    fn check_capacity(&self, state: &State, bytes: usize) -> Result<(), Error> {
-        let refuse = |limit: usize, remedy| {
-            let limit = limit >> 20;
-            let message =
-                format!("The registry has reached its limit of {limit} MiB. Delete subjects permanently{remedy}.");
-            Err(Error::not_permitted(message))
-        };
-        match () {
-            () if state.record_bytes + bytes > MAX_RECORD_BYTES => refuse(MAX_RECORD_BYTES, ""),
-            () if state.bytes.max(state.record_bytes) + bytes > self.max_state_bytes => {
-                refuse(self.max_state_bytes, ", or raise --memory")
-            }
-            () => Ok(()),
+    /// Checks that no version which stays refers to a version (G5). A soft-deleted version still decodes records, so it
+    /// counts against a permanent deletion. The versions of `leaving` do not count.
+    fn check_unreferenced(
+        &self,
+        state: &State,
+        subject: &str,
+        number: i32,
+        parameters: &Parameters,
+        leaving: Option<&str>,
+    ) -> Result<(), Error> {
+        let is_permanent = parameters.is_set("permanent");
+        if parameters.is_set("force") && !is_permanent {
+            return Ok(());
         }
+        let mut referrers = state.referring_versions(subject, number, is_permanent);
+        let Some((user, version)) = referrers.find(|(user, _)| Some(&user[..]) != leaving) else { return Ok(()) };
+        let referrer = match self.may_read(user) {
+            true => format!("Version {version} of {user}"),
+            false => format!("Schema {}, whose subject you may not read,", state.subjects[user][&version].id),
+        };
+        let remedy = match is_permanent {
+            true => "First delete that schema permanently, because its records need the reference",
+            false => "First delete that schema, or use force, after which the reference still resolves",
+        };
+        let message = format!("{referrer} has a reference to version {number} of {subject}. {remedy}.");
+        Err(Error::new(error::REFERENCED, message))
+    }
+
+    /// Returns true if a producer sets only the level that applies to `subject` already, as KafkaJS's client does.
+    /// Nothing is stored then, so that the subject keeps following the global level.
+    fn repeats_level(&self, state: &State, subject: &str, fields: &Fields) -> bool {
+        const LEVEL: &str = "compatibilityLevel";
+        let allows = |operation| self.permissions.allows(operation, Scope::of(Some(subject)));
+        let level = state.effective::<String>(Setting::Config, Some(subject), LEVEL);
+        let level = level.or_else(|| with_default(Setting::Config, None).get(LEVEL));
+        fields.0.len() == 1
+            && fields.get::<String>(LEVEL) == level
+            && allows(Operation::Write)
+            && !allows(Operation::AlterConfigs)
     }
 
     fn register(
@@ -251,7 +252,10 @@ impl Session<'_> {
         }
         // A record that the followers would skip must never be acknowledged.
         Version::parse(&value).ok_or_else(|| Error::invalid_schema("its record could not be read again"))?;
-        self.check_capacity(state, value.len())?;
+        match mode_of(state, Some(subject)).as_str() {
+            "IMPORT" => _ = self.check_capacity(state, value.len())?,
+            _ => self.check_shares(state, subject, value.len())?,
+        }
         let records = state.records_for(&Key::Version(subject.clone(), number), Some(value));
         Ok(Plan { id: Some(id), ..Plan::new(records, registered(id, number, schema)) })
     }
@@ -261,8 +265,9 @@ impl Session<'_> {
         view: &View,
         subject: &Name,
         selector: Selector,
-        is_permanent: bool,
+        parameters: &Parameters,
     ) -> Result<Plan, Error> {
+        let is_permanent = parameters.is_set("permanent");
         self.require(Operation::Delete, Some(subject))?;
         check_writable(view, Some(subject))?;
         let state = &view.state;
@@ -278,7 +283,7 @@ impl Session<'_> {
                 format!("Subject '{subject}' Version {number} must be soft deleted before it is deleted permanently.");
             return Err(Error::new(error::VERSION_NOT_SOFT_DELETED, message));
         }
-        check_unreferenced(state, subject, number, is_permanent, None)?;
+        self.check_unreferenced(state, subject, number, parameters, None)?;
         let deleted =
             || Version { is_deleted: true, ..version.clone() }.to_value(subject, number, state.schema_of(version));
         let mut records = state.records_for(&Key::Version(subject.clone(), number), (!is_permanent).then(deleted));
@@ -288,7 +293,8 @@ impl Session<'_> {
         Ok(Plan::new(records, Body::Value(json!(number))))
     }
 
-    fn delete_subject(&self, view: &View, subject: &Name, is_permanent: bool) -> Result<Plan, Error> {
+    fn delete_subject(&self, view: &View, subject: &Name, parameters: &Parameters) -> Result<Plan, Error> {
+        let is_permanent = parameters.is_set("permanent");
         self.require(Operation::Delete, Some(subject))?;
         check_writable(view, Some(subject))?;
         let state = &view.state;
@@ -305,7 +311,7 @@ impl Session<'_> {
         let numbers = Vec::from_iter(state.versions(subject, is_permanent).map(|(number, _)| number));
         numbers
             .iter()
-            .try_for_each(|number| check_unreferenced(state, subject, *number, is_permanent, Some(subject)))?;
+            .try_for_each(|number| self.check_unreferenced(state, subject, *number, parameters, Some(subject)))?;
         if !is_permanent {
             let value = json!({ "subject": &**subject, "version": last }).to_string().into_bytes();
             return Ok(Plan::new(
@@ -338,8 +344,14 @@ impl Session<'_> {
         parameters: &Parameters,
     ) -> Result<Plan, Error> {
         let scope = subject.as_deref();
-        self.require(Operation::AlterConfigs, scope)?;
         let state = &view.state;
+        let mut echo = fields.clone();
+        let level = echo.0.remove("compatibilityLevel");
+        echo.0.extend(level.map(|level| ("compatibility".to_owned(), level)));
+        if scope.is_some_and(|subject| self.repeats_level(state, subject, fields)) {
+            return Ok(Plan::new(Vec::new(), Body::Fields(echo)));
+        }
+        self.require(Operation::AlterConfigs, scope)?;
         if fields.get::<String>("mode").is_some_and(|mode| mode == "IMPORT") {
             self.require(Operation::Alter, None)?;
             let has_versions = |subject: &str| state.versions(subject, false).next().is_some();
@@ -355,9 +367,6 @@ impl Session<'_> {
         let before = state.own_setting(setting, scope);
         let mut value = before.cloned().unwrap_or_default();
         value.0.extend(fields.0.clone());
-        let mut echo = fields.clone();
-        let level = echo.0.remove("compatibilityLevel");
-        echo.0.extend(level.map(|level| ("compatibility".to_owned(), level)));
         if before.map_or(fields.0.is_empty(), |before| before.to_json() == value.to_json()) {
             return Ok(Plan::new(Vec::new(), Body::Fields(echo)));
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::node::schema_log::{self, LogReply, LogRequest, Page, ReadPosition, TOPIC};
+use engine_metadata::metadata::schema_ids::MAX_RESERVED_END;
 use wire::protocol::ApiError;
 
 use crate::error::Error;
@@ -55,6 +56,31 @@ impl View {
     /// Returns true if a version of `subject` has the schema `id`. A soft-deleted version counts.
     pub fn contains(&self, subject: &str, id: i32) -> bool {
         self.state.has_user(id, subject)
+    }
+
+    /// Returns true if the topic existed when the view was read.
+    pub fn has_topic(&self) -> bool {
+        self.page.is_some()
+    }
+
+    /// Reserves the ids that have entered the topic without a reservation: from another registry, through a mirror, or
+    /// at level 1 (G11). Sends nothing if there are none.
+    ///
+    /// # Errors
+    /// If the controller has not confirmed the reservation.
+    pub async fn reserve_used_ids(&self, brokers: &impl Brokers) -> Result<(), ApiError> {
+        self.reserve_ids(brokers, self.state.used_ids_end()).await
+    }
+
+    /// Reserves the ids below `end` in the metadata, unless they are reserved or the cluster is at level 1.
+    pub(crate) async fn reserve_ids(&self, brokers: &impl Brokers, end: i64) -> Result<(), ApiError> {
+        if planted!(RegistryReservesNoIds) {
+            return Ok(());
+        }
+        let is_short = |page: &&Page| page.reserved_ids.is_some_and(|ids| ids.end.max(1) < end.min(MAX_RESERVED_END));
+        let Some(page) = self.page.as_ref().filter(is_short) else { return Ok(()) };
+        let request = LogRequest::ReserveIds { topic_id: page.end.topic_id.clone(), end };
+        brokers.call(self.leader, &request, &[]).await.map(drop)
     }
 }
 

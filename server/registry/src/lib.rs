@@ -15,6 +15,7 @@
 extern crate engine_runtime;
 
 mod candidate;
+mod capacity;
 mod changes;
 mod error;
 mod follower;

@@ -111,7 +111,9 @@ impl Session<'_> {
             QueryKind::Version(subject, selector, part) => {
                 let number = if let Selector::Number(number) = selector { Some(*number) } else { None };
                 self.require_version(state, subject, number)?;
-                let found = select(state, subject, *selector, with_deleted)?;
+                // Clients resolve references with this request, also after a forced deletion (G5).
+                let is_referenced = |number| state.referring_versions(subject, number, false).next().is_some();
+                let found = select(state, subject, *selector, with_deleted || number.is_some_and(is_referenced))?;
                 self.single(state, entry(state, subject, found), *part, parameters)?
             }
             QueryKind::ByMetadata(subject) => {

@@ -296,6 +296,14 @@ impl Query {
             }
     }
 
+    /// Creates the query for the latest version of `subject`.
+    pub fn for_latest(subject: &str) -> Query {
+        Query {
+            kind: QueryKind::Version(subject.into(), Selector::Latest, Part::All),
+            parameters: Parameters(Vec::new()),
+        }
+    }
+
     /// Creates the query for the schema with `key`.
     pub fn for_schema(key: SchemaKey) -> Query {
         Query { kind: QueryKind::Schema(key, Part::All), parameters: Parameters(Vec::new()) }

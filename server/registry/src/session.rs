@@ -129,6 +129,15 @@ impl<'a> Session<'a> {
         Ok(ResolvedSchema { id, format: schema.format, source: Closure::of(&view.state, schema)?.source(self)? })
     }
 
+    /// Returns the id of the latest version of `subject`, or `None` if it has none.
+    ///
+    /// # Errors
+    /// If the caller may not read the subject.
+    pub fn latest_id(&self, view: &View, subject: &str) -> Result<Option<i32>, Error> {
+        self.require(Operation::Describe, Some(subject))?;
+        Ok(view.state.versions(subject, false).next_back().map(|(_, version)| version.id))
+    }
+
     pub(crate) fn may_read(&self, subject: &str) -> bool {
         self.permissions.allows(Operation::Describe, Scope::of(Some(subject)))
     }

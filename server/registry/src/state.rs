@@ -270,6 +270,28 @@ impl State {
         others.map(|(_, spelling)| (spelling.clone(), None)).chain([(key.to_bytes(), value)]).collect()
     }
 
+    /// Returns the estimated bytes of a subject's versions. A shared schema counts for each of them.
+    pub(crate) fn bytes_of(&self, subject: &str) -> usize {
+        let memory = |version: &Version| version_bytes(subject, version) + schema_bytes(self.schema_of(version));
+        self.versions(subject, true).map(|(_, version)| memory(version).max(record_bytes(subject, version))).sum()
+    }
+
+    /// Returns the subject and number of each version that refers to a version.
+    pub(crate) fn referring_versions(
+        &self,
+        subject: &str,
+        number: i32,
+        with_deleted: bool,
+    ) -> impl Iterator<Item = (&Name, i32)> + use<'_> {
+        let all = self.referrers_of(subject, number).flat_map(move |id| self.users_of(id));
+        all.filter(move |(user, number)| self.version(user, *number).is_some_and(|it| with_deleted || !it.is_deleted))
+    }
+
+    /// Returns the id after the highest one that the records show as used.
+    pub(crate) fn used_ids_end(&self) -> i64 {
+        self.counter.as_ref().map_or(0, |it| it.next_id).max(i64::from(self.max_id) + 1)
+    }
+
     /// Returns the lowest id that cannot have been assigned (G11).
     ///
     /// Each event that may have lost records since the counter was stored skips ids. A second event can lose the records
@@ -279,6 +301,9 @@ impl State {
     ///
     /// A cluster can also have restored or mirrored records without the topic that had their schemas. Its first id
     /// therefore skips blocks too.
+    ///
+    /// The count starts after the ids that the metadata has reserved for earlier topics. If the records of this topic
+    /// were deleted, it also starts after its own.
     pub(crate) fn next_id(&self, page: &Page) -> i64 {
         let now = &page.losses;
         let counter = self.counter.as_ref().filter(|_| !planted!(RegistryForgetsNextId));
@@ -294,6 +319,8 @@ impl State {
         }
         let restores = if next == 1 && restores == 0 { blocks(generation) } else { restores };
         let has_failed_over = now.failover_ms != 0 && then.is_none_or(|it| it.failover_ms != now.failover_ms);
+        let is_emptied = self.counter.is_none() && self.max_id == 0 && page.end.offset > 0;
+        let next = next.max(page.reserved_ids.map_or(0, |ids| if is_emptied { ids.end } else { ids.start }));
         next.saturating_add((elections + restores + i64::from(has_failed_over)) * SKIPPED_IDS)
     }
 }

@@ -4,7 +4,9 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::node::schema_log::{AppendCondition, CONFLICT, LogReply, LogRequest, Losses, Page, RESTORE_KEY, Writer};
+use engine::node::schema_log::{
+    AppendCondition, CONFLICT, LogReply, LogRequest, Losses, Page, RESTORE_KEY, ReservedIds, Writer,
+};
 use engine_metadata::metadata::acls::Operation;
 use futures_lite::future::block_on;
 use schemas::{Analysis, Format, Incompatibility, Source};
@@ -24,6 +26,9 @@ struct Node {
     /// True if the response to the next append is lost.
     loses_response: Cell<bool>,
     max_bytes: Cell<usize>,
+    reserved_ids: Cell<ReservedIds>,
+    /// If set, the caller may only describe and write the topics with this prefix.
+    producer_of: Cell<Option<&'static str>>,
 }
 
 impl Brokers for Node {
@@ -48,6 +53,7 @@ impl Brokers for Node {
                     generation: 0,
                     mirrored_since_ms: 0,
                     delete_retention_ms: i64::MAX,
+                    reserved_ids: Some(self.reserved_ids.get()),
                 };
                 Ok((LogReply::Page(page), remaining.filter_map(encode).flatten().collect()))
             }
@@ -61,6 +67,10 @@ impl Brokers for Node {
                     true => Err(ApiError::new(ErrorCode::NetworkException, "lost")),
                     false => Ok((LogReply::Done, Vec::new())),
                 }
+            }
+            LogRequest::ReserveIds { end, .. } => {
+                self.reserved_ids.set(ReservedIds { end: *end, ..self.reserved_ids.get() });
+                Ok((LogReply::Done, Vec::new()))
             }
             _ => Err(ApiError::new(CONFLICT, "conflict")),
         }
@@ -105,8 +115,11 @@ impl Store for Node {
 }
 
 impl Permissions for Node {
-    fn allows(&self, _: Operation, _: Scope<'_>) -> bool {
-        true
+    fn allows(&self, operation: Operation, scope: Scope<'_>) -> bool {
+        self.producer_of.get().is_none_or(|prefix| {
+            matches!(operation, Operation::Describe | Operation::Write)
+                && matches!(scope, Scope::Topic(topic) if topic.starts_with(prefix))
+        })
     }
 
     fn audit_denial(&self, _: Operation, _: Scope<'_>) {}
@@ -150,6 +163,8 @@ impl Node {
             follower: RefCell::default(),
             loses_response: Cell::new(false),
             max_bytes: Cell::new(usize::MAX / 2),
+            reserved_ids: Cell::default(),
+            producer_of: Cell::default(),
         }
     }
 
@@ -367,6 +382,62 @@ fn no_id_is_reused_after_repeated_losses() {
         highest = node.register("lost", "cd").unwrap();
         assert_eq!(highest, id + 1);
     }
+}
+
+#[test]
+fn no_id_is_reused_after_retention_has_emptied_the_topic() {
+    let node = Node::new();
+    assert_eq!(node.register("s", "a"), Ok(1));
+    node.log.borrow_mut().fill(None);
+    node.write(r#"{"keytype":"NOOP","magic":0}"#, None);
+    node.compact_and_restart();
+    assert_eq!(node.register("s", "b"), Ok(2));
+}
+
+#[test]
+fn one_topic_or_one_user_leaves_room_for_the_others() {
+    let node = Node::new();
+    node.max_bytes.set(200_000);
+    node.send("PUT /config", json!({ "compatibility": "NONE" })).unwrap();
+    let register = |subject: &str, number: usize| node.register(subject, &format!("{number}{}", "a".repeat(4_000)));
+    let of_topic = (0..100).find_map(|number| register(["a", "a-key", "a-value"][number % 3], number).err());
+    assert_eq!(of_topic, Some(42205));
+    assert!((90_000..110_000).contains(&node.bytes()), "{}", node.bytes());
+    node.producer_of.set(Some("a"));
+    assert_eq!((100..200).find_map(|number| register(&format!("a{number}"), number).err()), Some(42205));
+    node.producer_of.set(Some("b"));
+    register("b-value", 200).unwrap();
+
+    let view = block_on(node.catch_up()).unwrap();
+    let full = Session::new(&node, &node, "", 0).check_capacity(&view.state, 1).unwrap_err();
+    assert!(full.message.contains("that you may read is b-value"), "{full}");
+}
+
+#[test]
+fn a_reference_cannot_prevent_a_soft_deletion_and_still_resolves() {
+    let node = Node::new();
+    node.register("base", "a").unwrap();
+    let references = json!([{ "name": "unused", "subject": "base", "version": 1 }]);
+    node.post("other", json!({ "schema": "b", "references": references })).unwrap();
+    assert_eq!(node.call("DELETE /subjects/base"), Err(42206));
+    assert_eq!(node.call("DELETE /subjects/base?force=true"), Ok(json!([1])));
+    assert_eq!(node.call("GET /subjects"), Ok(json!(["other"])));
+    assert_eq!(node.call("GET /subjects/base/versions/1").unwrap()["schema"], "a");
+    assert_eq!(node.call("DELETE /subjects/base?force=true&permanent=true"), Err(42206));
+    node.call("DELETE /subjects/other").unwrap();
+    assert_eq!(node.call("GET /subjects/base/versions/1"), Err(40401));
+}
+
+#[test]
+fn a_producer_may_set_only_the_level_that_applies_already() {
+    let node = Node::new();
+    node.producer_of.set(Some("a"));
+    let level = |name: &str| json!({ "compatibility": name });
+    assert_eq!(node.send("PUT /config/a-value", level("BACKWARD")), Ok(level("BACKWARD")));
+    assert_eq!(node.send("PUT /config/a-value", level("NONE")), Err(40301));
+    assert_eq!(node.send("PUT /config/a-value", json!({ "compatibility": "BACKWARD", "normalize": true })), Err(40301));
+    assert_eq!(node.send("PUT /config/b-value", level("BACKWARD")), Err(40301));
+    assert!(node.log.borrow().is_empty());
 }
 
 #[test]

@@ -135,15 +135,14 @@ impl Session<'_> {
             return Ok(Outcome { reply: Reply(first.body), has_changed: false });
         }
         drop(first);
-        let _turn = store.take_turn().await?;
+        let turn = store.take_turn().await?;
         let Plan { body, records, mut continues, .. } = self.commit(store, change).await?;
         while continues {
             continues = self.commit(store, change).await?.continues;
         }
-        if matches!(change.kind, ChangeKind::DeleteVersion(..) | ChangeKind::DeleteSubject(_)) {
-            // This node would otherwise serve a deleted id from memory. The change has succeeded in any case.
-            drop(store.catch_up().await);
-        }
+        drop(turn);
+        // This node must resolve a new id without a leader, and forget a deleted one. The change has succeeded anyway.
+        drop(store.catch_up().await);
         Ok(Outcome { reply: Reply(body), has_changed: !records.is_empty() })
     }
 
@@ -194,6 +193,9 @@ impl Session<'_> {
             return Ok(created.and(Err(ApiError::new(CONFLICT, "The topic is being created."))));
         };
         let next_id = view.state.next_id(page).max(plan.id.map_or(0, |id| i64::from(id) + 1));
+        if let Err(error) = view.reserve_ids(store, next_id).await {
+            return Ok(Err(error));
+        }
         let counter = Counter { next_id, losses: page.losses.clone(), restores: view.state.restores };
         plan.records
             .push((COUNTER_KEY.to_vec(), Some(serde_json::to_vec(&counter).expect("a counter can be serialized"))));
@@ -203,7 +205,7 @@ impl Session<'_> {
             Ok(_) => Ok(plan),
             Err(error) if error.error == CONFLICT => Err(error),
             Err(error) => {
-                // An earlier attempt that is still unknown had the same offset, and so the same records.
+                // An earlier attempt that is still unknown had the same offset, so at most one of them succeeds.
                 *unknown = Some(Attempt { at: page.end.clone(), plan });
                 Err(error)
             }
@@ -216,6 +218,7 @@ impl Session<'_> {
         let mut view = store.catch_up().await?;
         let has_changed = self.check_take_over(&view, &change.parameters)?;
         if has_changed {
+            view.reserve_used_ids(store).await.map_err(|error| store_error(&error))?;
             // The leader applies the config before it responds, so the next view has it.
             store.call(view.leader, &LogRequest::TakeOver, &[]).await.map_err(|error| store_error(&error))?;
             view = store.catch_up().await?;

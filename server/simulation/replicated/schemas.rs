@@ -22,6 +22,7 @@ use schemas::{Analysis, Format, Incompatibility, Source};
 use serde_json::{Value, json};
 use testkit::TestRng;
 use wire::protocol::messages::corelog_schemas::{CorelogSchemasRequest, CorelogSchemasResponse};
+use wire::protocol::messages::delete_topics::{DeleteTopicsRequest, DeleteTopicsResponse};
 use wire::protocol::{ApiError, ErrorCode};
 
 use super::known::Topic;
@@ -293,6 +294,31 @@ impl Node {
         self.router.set(Some(router));
     }
 
+    /// Sends one DeleteTopics request for the topic, and returns its error code.
+    async fn try_to_delete_topic(&self) -> Option<ErrorCode> {
+        let mut router = self.router.take().expect("a node sends one request at a time");
+        let request = DeleteTopicsRequest { topic_names: vec![TOPIC.into()], timeout_ms: 2_500, ..Default::default() };
+        let reply = router.request_any(request, 5).await;
+        self.router.set(Some(router));
+        let reply = reply.ok()?;
+        ErrorCode::from_code(reply.message::<DeleteTopicsResponse<'_>>().responses[0].error_code)
+    }
+
+    /// Deletes the topic as an operator does on purpose. The ledger keeps only the meaning of the ids.
+    async fn delete_topic(&self, ledger: &RefCell<Ledger>) {
+        let mut router = self.router.take().expect("a node sends one request at a time");
+        while load::set_config(&mut router, TOPIC_RESOURCE, TOPIC, "schema.registry.owner", "none").await.is_err() {
+            router.back_off().await;
+        }
+        self.router.set(Some(router));
+        while self.try_to_delete_topic().await != Some(ErrorCode::UnknownTopicOrPartition) {
+            self.pause().await;
+        }
+        // Every broker learns of the deletion.
+        self.io.sleep(ms(2_000)).await;
+        ledger.borrow_mut().kept.clear();
+    }
+
     /// Checks that a restarted node has every acknowledged version. Repeats until the registry is available.
     pub(super) async fn audit(&self, ledger: &RefCell<Ledger>) {
         self.restart();
@@ -370,7 +396,18 @@ pub(crate) fn run_seed(seed: u64) -> Outcome {
     }
     is_stopping.set(true);
     nemesis.quiesce();
-    with_nodes(&cluster, &clients, &ledger, async |nodes, ledger| nodes[0].audit(ledger).await);
+    with_nodes(&cluster, &clients, &ledger, async |nodes, ledger| {
+        nodes[0].audit(ledger).await;
+        // The reservations that were made under the faults must cover every id.
+        let highest = ledger.borrow().texts.keys().next_back().copied();
+        nodes[0].delete_topic(ledger).await;
+        let id = loop {
+            if let Some((_, id)) = nodes[1].register(ledger, "last", "last").await {
+                break id;
+            }
+        };
+        assert!(Some(id) > highest, "the id {id} follows {highest:?}");
+    });
     let Ledger { registered, lookups, .. } = *ledger.borrow();
     let summary = Summary { acknowledged: registered, read: lookups, sent: registered };
     Outcome { summary, ..outcome(&cluster, &clients, nemesis) }
@@ -418,6 +455,24 @@ pub(crate) fn compact_the_highest_id() {
     });
 }
 
+/// An operator deletes the topic twice, and each node has loaded an earlier topic.
+pub(crate) fn delete_the_topic() {
+    scenario(|cluster, clients, ledger| {
+        with_nodes(cluster, clients, ledger, async |nodes, ledger| {
+            for round in 0..3 {
+                if round > 0 {
+                    assert_eq!(nodes[0].try_to_delete_topic().await, Some(ErrorCode::PolicyViolation));
+                    nodes[0].delete_topic(ledger).await;
+                }
+                for node in nodes {
+                    let text = ledger.borrow_mut().new_text();
+                    node.register_kept(ledger, "orders", &text).await.expect("the registry is available");
+                }
+            }
+        })
+    });
+}
+
 /// A node that has loaded the topic is asked for a schema that another node has just registered.
 pub(crate) fn look_up_a_new_id() {
     scenario(|cluster, clients, ledger| {
@@ -456,6 +511,12 @@ fn nodes_that_race_get_different_ids() {
 #[ignore = "long"]
 fn a_compacted_id_is_not_reused() {
     compact_the_highest_id();
+}
+
+#[test]
+#[ignore = "long"]
+fn the_ids_of_a_deleted_topic_are_not_reused() {
+    delete_the_topic();
 }
 
 #[test]

@@ -190,6 +190,31 @@ fn a_mirror_serves_the_schemas_of_its_source_and_reuses_no_id_after_a_failover()
     drop(old);
     new.cli.ok("mirror failover standby --yes");
     assert_eq!(register(&standby, "c", &record_schema("c")), ids[1] + 10_001);
+    new.cli.fails("topic delete _schemas --yes", 1, "schema.registry.owner=none");
+}
+
+#[test]
+fn a_mirror_replaces_and_deletes_the_topic_of_the_schemas_and_no_id_is_reused() {
+    use crate::schema_registry::{record_schema, register, registry_of};
+    let old = Site::start("mirror-schema-ids-old", "--http 127.0.0.1:0");
+    let new = Site::start("mirror-schema-ids-new", "--http 127.0.0.1:0");
+    let source = registry_of(&old.broker.log());
+    let standby = registry_of(&new.broker.log());
+    source.send("PUT", "/registry/mode", serde_json::json!({ "mode": "IMPORT" })).expect(200);
+    let imported = serde_json::json!({ "schema": record_schema("a"), "id": 5_000_000 });
+    source.post("/registry/subjects/a/versions", imported).expect(200);
+    register(&standby, "own", &record_schema("own"));
+    new.cli.ok("topic alter _schemas -c read.only=true --yes");
+    new.write_source("standby", old.broker.address, "");
+    new.cli.ok("mirror create standby --topics _schemas");
+    new.cli.ok("mirror resync standby --topics _schemas --yes");
+    new.cli.ok("mirror sync standby --timeout 1m");
+    // The registry reserves the ids of one read before it begins the next.
+    for _ in 0..2 {
+        standby.get("/registry/subjects/a/versions").expect(200);
+    }
+    new.cli.ok("mirror delete standby --delete-topics --yes");
+    assert!(register(&standby, "b", &record_schema("b")) > 5_000_000);
 }
 
 #[test]

@@ -313,7 +313,7 @@ fn end_exclusion(topic: &str) -> MetadataRecord {
 
 async fn delete_topics(context: &mut Context<'_>, ids: impl Iterator<Item = Uuid>) -> Outcome {
     let topics = Vec::from_iter(ids.map(|id| TopicName { name: None, id }));
-    super::topics::delete(context, &topics).await.into_iter().try_for_each(|deleted| deleted.result)
+    super::topics::delete(context, &topics, |_, _| Ok(())).await.into_iter().try_for_each(|deleted| deleted.result)
 }
 
 async fn delete(context: &mut Context<'_>, name: &str, deletes_topics: bool) -> Outcome {

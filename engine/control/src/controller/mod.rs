@@ -23,6 +23,7 @@ pub mod quotas;
 pub mod remote;
 pub mod request;
 pub mod returning;
+pub mod schemas;
 pub mod scram;
 pub mod sessions;
 mod slots;
@@ -188,7 +189,7 @@ impl Controller {
                 ControllerReply::CreateTopics(topics::create(&mut context, topics, *validate_only).await)
             }
             ControllerRequest::DeleteTopics(topics) => {
-                ControllerReply::DeleteTopics(topics::delete(&mut context, topics).await)
+                ControllerReply::DeleteTopics(topics::delete(&mut context, topics, schemas::check_deletion).await)
             }
             ControllerRequest::CreatePartitions { topics, validate_only } => {
                 ControllerReply::CreatePartitions(topics::create_partitions(&mut context, topics, *validate_only).await)
@@ -201,6 +202,9 @@ impl Controller {
             }
             ControllerRequest::AllocateProducerIds { count } => {
                 ControllerReply::AllocateProducerIds(producer_ids::allocate(&mut context, *count))
+            }
+            ControllerRequest::ReserveSchemaIds { topic_id, end } => {
+                ControllerReply::Done(schemas::reserve_ids(&mut context, *topic_id, *end))
             }
             ControllerRequest::RegisterBroker(broker) => {
                 context.records.push(MetadataRecord::RegisterBroker(broker.clone()));

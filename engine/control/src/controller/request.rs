@@ -69,6 +69,13 @@ pub enum ControllerRequest {
         /// The number of producer ids to reserve. It is clamped to between 1 and `super::producer_ids::MAX_BLOCK`.
         count: i32,
     },
+    /// Records that the schema registry may use more ids.
+    ReserveSchemaIds {
+        /// The id of the topic `_schemas`.
+        topic_id: Uuid,
+        /// The registry needs the ids below this one.
+        end: i64,
+    },
     /// Registers the only broker of a single-node cluster. That broker is never fenced.
     RegisterBroker(Broker),
     /// Registers a broker in a multi-node cluster. [`super::sessions`] must first have checked that the registration is
@@ -227,6 +234,8 @@ variants!(ControllerRequest {
     38 => SetCondition { id, incarnation, condition },
     #[since(V2)]
     39 => RelieveLeaders(ids),
+    #[since(V2)]
+    40 => ReserveSchemaIds { topic_id, end },
 });
 
 /// A topic to create.
@@ -501,6 +510,7 @@ impl ControllerRequest {
             ControllerRequest::ChangeMirror(..) => ControllerReply::Partitions(vec![reject()]),
             ControllerRequest::RebalanceLeaders
             | ControllerRequest::SetCondition { .. }
+            | ControllerRequest::ReserveSchemaIds { .. }
             | ControllerRequest::RelieveLeaders(_)
             | ControllerRequest::UpdateMirroredPartitions(_)
             | ControllerRequest::MaintainPartitions

@@ -9,7 +9,7 @@ use engine_metadata::metadata::configs::topic_configs;
 use engine_metadata::metadata::image::Topic;
 use engine_metadata::metadata::min_isr::default_min_isr;
 use engine_metadata::metadata::partitions::PartitionState;
-use engine_metadata::metadata::{MetadataRecord, random_id};
+use engine_metadata::metadata::{MetadataImage, MetadataRecord, random_id};
 use engine_runtime::ids::CoordinatorKind;
 use engine_runtime::limits::INTERNAL_PARTITIONS;
 use engine_runtime::stats::limits::Limit;
@@ -278,7 +278,12 @@ fn push_partitions(context: &mut Context<'_>, topic_id: Uuid, first: usize, repl
     }
 }
 
-pub(super) async fn delete(context: &mut Context<'_>, topics: &[TopicName]) -> Vec<DeletedTopic> {
+/// Deletes those of `topics` that exist and pass `check`.
+pub(super) async fn delete(
+    context: &mut Context<'_>,
+    topics: &[TopicName],
+    check: fn(&MetadataImage, Uuid) -> Result<(), ApiError>,
+) -> Vec<DeletedTopic> {
     let names = occurrences(topics.iter().filter_map(|topic| topic.name.as_deref()));
     let ids = occurrences(topics.iter().filter_map(|topic| find(context, topic).ok().map(|(id, _)| id)));
     let enabled = context.image.broker_values(context.settings).boolean("delete.topic.enable");
@@ -291,12 +296,11 @@ pub(super) async fn delete(context: &mut Context<'_>, topics: &[TopicName]) -> V
         let result = match found {
             _ if !enabled => Err(ApiError::plain(ErrorCode::TopicDeletionDisabled)),
             _ if is_repeated => Err(ApiError::new(ErrorCode::InvalidRequest, "Duplicate topic name or id.")),
-            Ok((id, _)) => {
+            Ok((id, _)) => check(context.image, id).map(|()| {
                 context.records.push(MetadataRecord::RemoveTopic { id });
                 context.records.extend(remote::on_topic_deleted(context, id));
                 context.records.extend(mirrors::on_topic_deleted(context, id));
-                Ok(())
-            }
+            }),
             Err(ref api_error) => Err(api_error.clone()),
         };
         let (id, name) = found.map_or((topic.id, topic.name.clone()), |(id, name)| (id, Some(name)));

@@ -27,6 +27,7 @@ use super::partitions::PartitionState;
 use super::quotas::{self, Quotas};
 use super::records::MetadataRecord;
 use super::remote::RemoteMetadata;
+use super::schema_ids::SchemaIds;
 use super::scram::{Credentials, ScramCredential, ScramMechanism, Secret};
 use super::slots::ShardCounts;
 use super::tokens::{DelegationToken, Tokens};
@@ -92,6 +93,8 @@ pub struct MetadataImage {
     pub broker_configs: BTreeMap<i32, BTreeMap<String, String>>,
     /// The first producer id that has not been allocated.
     pub next_producer_id: i64,
+    /// The schema ids that the cluster may have used.
+    pub schema_ids: SchemaIds,
     /// All ACLs of the cluster.
     pub acls: Acls,
     /// The client quotas, by entity.
@@ -140,6 +143,7 @@ impl Default for MetadataImage {
             cluster_configs: BTreeMap::new(),
             broker_configs: BTreeMap::new(),
             next_producer_id: 0,
+            schema_ids: SchemaIds::default(),
             acls: Acls::default(),
             quotas: Quotas::default(),
             scram: Credentials::default(),
@@ -359,6 +363,7 @@ impl MetadataImage {
             | MetadataRecord::Topic { .. }
             | MetadataRecord::Partition { .. }
             | MetadataRecord::ProducerIds { .. }
+            | MetadataRecord::SchemaIds(_)
             | MetadataRecord::Feature { .. }
             | MetadataRecord::BrokerStatus { .. }
             | MetadataRecord::UnregisterBroker { .. }
@@ -424,6 +429,7 @@ impl MetadataImage {
             MetadataRecord::RemotePurge { topic_id, is_done: false } => self.remote.purges.insert_mut(*topic_id, ()),
             MetadataRecord::RemotePurge { topic_id, is_done: true } => drop(self.remote.purges.remove_mut(topic_id)),
             MetadataRecord::ProducerIds { next } => self.next_producer_id = *next,
+            MetadataRecord::SchemaIds(ids) => self.schema_ids = *ids,
             MetadataRecord::RegisterBroker(broker) => {
                 self.shard_counts.register(broker, self.topics.values().flat_map(|topic| &topic.partitions));
                 self.brokers.insert(broker.id, Arc::new(broker.clone()));
@@ -567,6 +573,7 @@ impl MetadataImage {
             cluster_configs,
             broker_configs,
             next_producer_id,
+            schema_ids,
             acls,
             quotas,
             scram,
@@ -615,6 +622,7 @@ impl MetadataImage {
         records.extend(conditions.iter().map(|(&id, &it)| MetadataRecord::BrokerCondition { id, condition: Some(it) }));
         records.extend(mirrors.to_records());
         records.push(MetadataRecord::ProducerIds { next: *next_producer_id });
+        records.extend((*schema_ids != SchemaIds::default()).then_some(MetadataRecord::SchemaIds(*schema_ids)));
         records.extend(acls.iter().map(|binding| MetadataRecord::Acl { binding, removed: false }));
         for (entity, values) in quotas {
             let quota = |(key, value): (&String, &f64)| MetadataRecord::ClientQuota {
@@ -804,6 +812,7 @@ impl MetadataDelta {
             | MetadataRecord::Voter { .. }
             | MetadataRecord::NodeInfo { .. }
             | MetadataRecord::ProducerIds { .. }
+            | MetadataRecord::SchemaIds(_)
             | MetadataRecord::Acl { .. }
             | MetadataRecord::ClientQuota { .. }
             | MetadataRecord::ScramCredential { .. }

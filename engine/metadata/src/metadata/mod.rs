@@ -20,6 +20,7 @@ pub mod partitions;
 pub mod quotas;
 pub mod records;
 pub mod remote;
+pub mod schema_ids;
 pub mod scram;
 pub mod session_timing;
 pub mod slots;

@@ -22,6 +22,7 @@ use super::operations::{ActiveMove, Definition, NodeMode, Progress};
 use super::partitions::PartitionState;
 use super::quotas::Entity;
 use super::remote::RemotePointer;
+use super::schema_ids::SchemaIds;
 use super::scram::{ScramCredential, ScramMechanism, Secret};
 use super::tokens::DelegationToken;
 
@@ -287,6 +288,8 @@ pub enum MetadataRecord {
         /// The new condition, or `None` for an ordinary broker.
         condition: Option<BrokerCondition>,
     },
+    /// Sets the schema ids that the cluster may have used.
+    SchemaIds(SchemaIds),
 }
 // Never reuse the number of a kind.
 variants!(MetadataRecord {
@@ -329,6 +332,8 @@ variants!(MetadataRecord {
     36 => MirrorExcludePattern { name, pattern },
     #[since(V2)]
     37 => BrokerCondition { id, condition },
+    #[since(V2)]
+    38 => SchemaIds(ids),
 });
 
 /// An error decoding a metadata record.

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use engine_control::controller::remote::{RemoteChange, RemoteRestore, check_pointer};
+use engine_control::controller::schemas::can_reserve_ids;
 use engine_control::controller::topics::MAX_PARTITIONS_PER_REQUEST;
 use engine_control::controller::{ControllerRequest, NewTopic};
 use engine_metadata::metadata::acls::{Operation, ResourceType};
@@ -23,6 +24,7 @@ use engine_metadata::metadata::configs::topic_configs::{REGISTRY_OWNER, Registry
 use engine_metadata::metadata::image::LocalImage;
 use engine_metadata::metadata::records::encode_all;
 use engine_metadata::metadata::remote::{RESTORE_PRODUCER_ID_GAP, RemotePointer};
+use engine_metadata::metadata::schema_ids::SchemaIds;
 use engine_metadata::metadata::{MetadataImage, MetadataRecord};
 use engine_runtime::io::{BYTES_PER_COST, YieldBudget};
 use engine_storage::log::PartitionId;
@@ -450,7 +452,7 @@ async fn take_over(admin: &RemoteAdmin, instance_id: &str) -> Result<(), ApiErro
     Ok(admin.check_owner().await?)
 }
 
-/// Restores the purges, and skips `producer_id_gap` producer ids.
+/// Restores the purges and the reserved schema ids, and skips `producer_id_gap` producer ids.
 async fn restore_ids(admin: &RemoteAdmin, instance_id: &str, producer_id_gap: i64) -> Result<(), ApiError> {
     let found = metadata(admin, instance_id).await?;
     let is_lost = found.is_lost();
@@ -458,7 +460,10 @@ async fn restore_ids(admin: &RemoteAdmin, instance_id: &str, producer_id_gap: i6
     let next = MetadataRecord::ProducerIds { next: saved.next_producer_id.saturating_add(producer_id_gap) };
     let purge = |id: &String| Some(MetadataRecord::RemotePurge { topic_id: id.parse().ok()?, is_done: false });
     let purges = saved.purges.chunks(RECORDS_PER_REQUEST).map(|ids| ids.iter().filter_map(purge).collect());
-    for records in [vec![next]].into_iter().chain(purges) {
+    let schema_ids_end = saved.schema_ids_end.filter(|_| can_reserve_ids(&admin.image()));
+    let mut ids = vec![next];
+    ids.extend(schema_ids_end.map(|end| MetadataRecord::SchemaIds(SchemaIds::default().extended_to(end))));
+    for records in [ids].into_iter().chain(purges) {
         admin.submit(ControllerRequest::RestoreRemote(RemoteRestore::Records(encode_all(&records)))).await?;
     }
     // The operator may repair the backup and repeat the restore.

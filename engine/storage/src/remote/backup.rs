@@ -247,6 +247,9 @@ pub struct SavedMetadata {
     pub next_producer_id: i64,
     /// The ACLs, quotas, and cluster-wide and group configs.
     pub settings: Vec<SavedSetting>,
+    /// The cluster had used only lower schema ids. Absent at level 1. A reader may ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub schema_ids_end: Option<i64>,
 }
 
 impl Contents for SavedMetadata {
@@ -278,6 +281,7 @@ impl SavedMetadata {
             cluster_id: image.cluster_id.clone(),
             brokers: image.brokers.keys().copied().collect(),
             next_producer_id: image.next_producer_id,
+            schema_ids_end: Some(image.schema_ids.end).filter(|end| *end > 0),
             ..SavedMetadata::default()
         };
         for topic in image.topics.values().filter(|topic| !is_internal(&topic.name)) {

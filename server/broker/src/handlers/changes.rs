@@ -202,6 +202,7 @@ fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
         | R::RebalanceLeaders
         | R::RestoreLeaders(_)
         | R::SetCondition { .. }
+        | R::ReserveSchemaIds { .. }
         | R::RelieveLeaders(_)
         | R::RestoreVote(..)
         | R::ChangeRemote(_)

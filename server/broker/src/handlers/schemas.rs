@@ -17,7 +17,7 @@ use crate::working_memory::charge;
 const MAX_BODY_BYTES: usize = 1 << 10;
 
 /// Handles CorelogSchemas. The registry authorizes its own callers, so the request must come from the HTTP server of a
-/// node, or from a client with ClusterAction.
+/// node, or from a client with ClusterAction. Any client may ask for the port of the registry.
 ///
 /// # Errors
 /// If the request is malformed.
@@ -41,14 +41,15 @@ async fn perform(
     context: &RequestContext,
     request: &CorelogSchemasRequest<'_>,
 ) -> Result<(LogReply, Vec<Bytes>), ApiError> {
-    if !context.client.is_gateway() {
+    let body = json_body::decode::<LogRequest, MAX_BODY_BYTES>(&request.body);
+    if !context.client.is_gateway() && !matches!(body, Ok(LogRequest::Locate)) {
         changes::sync_acls(broker, context).await;
         authorize_cluster(broker, context, Operation::ClusterAction)?;
         changes::check_acls_are_current(context)?;
     }
-    let body: LogRequest = json_body::decode::<_, MAX_BODY_BYTES>(&request.body)?;
+    let port = broker.config.shared.registry_port.get().copied();
     let batch = if request.batch.is_empty() { Bytes::new() } else { context.share(&request.batch) };
-    let result = Box::pin(schema_log::serve(&broker.core, body, batch)).await;
+    let result = Box::pin(schema_log::serve(&broker.core, body?, batch, port)).await;
     // Core 0 may learn of the metadata that this request has waited for a moment later.
     broker.config.shared.set_image(broker.image().share());
     result

@@ -408,6 +408,8 @@ impl<'a> Values<'a> {
                 "create",
                 "take_over",
                 "sync_metadata",
+                { "reserve_ids": { "topic_id": text, "end": many } },
+                "locate",
             ]),
             ApiKey::CorelogMirrors => {
                 let settings = json!({ "topics": text, "groups": group, "copies_acls": true, "is_paused": false });

@@ -178,13 +178,15 @@ fn a_restore_brings_the_schemas_back_and_reuses_no_id() {
     let before = http.get("/registry/schemas?deleted=true").json();
     tiered.fill("t", "");
     tiered.await_backup("FULL");
+    tiered.await_backup("schema_ids_end");
     let restore = tiered.lose(&[]);
     tiered.cluster.cli(0).ok(&restore);
 
     let http = registry_of(&tiered.cluster.log(0));
     assert_eq!(http.get("/registry/schemas?deleted=true").json(), before);
     assert_eq!(http.get("/registry/config/kept").json()["compatibilityLevel"], "FULL");
-    assert_eq!(register(&http, "new", &record_schema("new")), ids[3] + 10_001);
+    // The first block of 1,000 ids was reserved.
+    assert_eq!(register(&http, "new", &record_schema("new")), ids[0] + 11_000);
 }
 
 #[test]
@@ -194,6 +196,7 @@ fn taking_the_schemas_over_from_a_failed_restore_reuses_no_id() {
     let id = register(&registry_of(&tiered.cluster.log(0)), "lost", &record_schema("Lost"));
     tiered.fill("t", "");
     tiered.await_backup("Lost");
+    tiered.await_backup("schema_ids_end");
     let restore = tiered.lose(&[]);
     tiered.objects("/schemas/").iter().for_each(|path| fs::write(path, "damaged").expect("the store is writable"));
     let failed = tiered.cluster.cli(0).run(&restore).expect_status(3);
@@ -202,7 +205,7 @@ fn taking_the_schemas_over_from_a_failed_restore_reuses_no_id() {
     let http = registry_of(&tiered.cluster.log(0));
     http.get(&format!("/registry/schemas/ids/{id}")).expect(503);
     http.post("/registry/corelog/take-over?force=true", serde_json::json!({})).expect(200);
-    assert_eq!(register(&http, "new", &record_schema("New")), 10_001);
+    assert_eq!(register(&http, "new", &record_schema("New")), 11_001);
 }
 
 #[test]

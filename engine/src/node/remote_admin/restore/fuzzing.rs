@@ -88,6 +88,7 @@ pub fn seeds() -> Vec<(String, Vec<u8>)> {
         topics: vec![topic()],
         purges: vec![Uuid([8; 16]).to_string()],
         next_producer_id: 1_000,
+        schema_ids_end: None,
         settings: setting_records().into_iter().map(SavedSetting::of).collect(),
     };
     let offset = SavedOffset { partition: 0, offset: 5, metadata: "m".to_owned() };

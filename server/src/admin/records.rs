@@ -198,10 +198,12 @@ pub(crate) struct RecordFilter {
 }
 
 /// `PATH=TEXT`: the record's value is JSON, and has a field with this text. `PATH` alone asks only for the field.
+/// The text may be in double quotes.
 #[derive(Debug, Clone)]
 pub(crate) struct FieldCondition {
     path: JsonPath,
-    text: Option<String>,
+    /// The text as it was written, and without its quotes. Empty for any text.
+    texts: Vec<String>,
 }
 
 /// `NAME=VALUE`: the record has such a header. `NAME` alone accepts any value.
@@ -220,7 +222,23 @@ impl FromStr for FieldCondition {
 
     fn from_str(condition: &str) -> Result<FieldCondition, String> {
         let (path, text) = split_condition(condition);
-        Ok(FieldCondition { path: path.parse()?, text })
+        let unquoted = text.as_deref().and_then(|text| serde_json::from_str::<String>(text).ok());
+        // An expression of another tool would otherwise be a name or a text that no record has.
+        let is_odd_path = path.contains(|c| "<>!~&|*[]()'\"".contains(c))
+            || path.starts_with("$.")
+            || path.trim() != path
+            || text.is_none() && path.contains(' ');
+        let is_odd_text = |text: &String| {
+            let text = text.to_lowercase();
+            let mut rests = ["&&", "||", " and ", " or "].into_iter().filter_map(|word| text.split_once(word));
+            text.starts_with(['=', '~', '>', '<', '\'', ' ']) || rests.any(|(_, rest)| rest.contains(['=', '<', '>']))
+        };
+        if is_odd_path || unquoted.is_none() && text.as_ref().is_some_and(is_odd_text) {
+            let expected = "expected PATH=TEXT or PATH, such as items.0.sku=A1. There are no other operators; put a \
+                            text that has some in double quotes";
+            return Err(expected.to_owned());
+        }
+        Ok(FieldCondition { path: path.parse()?, texts: text.into_iter().chain(unquoted).collect() })
     }
 }
 
@@ -234,7 +252,7 @@ impl From<&str> for HeaderCondition {
 impl FieldCondition {
     fn holds(&self, value: Option<&[u8]>) -> bool {
         let found = value.and_then(|value| self.path.text_in(value));
-        found.is_some_and(|found| self.text.as_ref().is_none_or(|text| *text == found))
+        found.is_some_and(|found| self.texts.is_empty() || self.texts.contains(&found))
     }
 }
 
@@ -303,5 +321,25 @@ impl RecordFilter {
         let mut fields = fields.into_iter().chain(headers.flat_map(|(name, value)| [Some(name), value])).flatten();
         self.pattern.as_ref().is_none_or(|pattern| fields.any(|field| pattern.is_match(field)))
             && self.fields.iter().all(|condition| condition.holds(value))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_condition_is_understood_or_refused() {
+        let holds = |text: &str| {
+            let value = br#"{"id": 1, "full name": "a and b", "tag": "<b>", "$oid": "YQ=="}"#;
+            text.parse::<FieldCondition>().ok().map(|condition| condition.holds(Some(value)))
+        };
+        for text in ["id", "id=1", "full name=a and b", r#"tag="<b>""#, "$oid=YQ=="] {
+            assert_eq!(holds(text), Some(true), "{text}");
+        }
+        assert_eq!(holds("id=2"), Some(false));
+        for text in "id>1,id>=1,id!=2,id==1,id = 1,id=~1,a[0]=1,$.id=1,id is null,id=1 AND a=2,id='1'".split(',') {
+            assert_eq!(holds(text), None, "{text}");
+        }
     }
 }

@@ -1,12 +1,27 @@
 //! The requests with which a node's schema registry reads and writes the topic `_schemas`.
 
-use engine::node::schema_log::{LogReply, LogRequest};
+use engine::node::schema_log::{Location, LogReply, LogRequest};
+use engine_runtime::version::Version;
 use wire::protocol::messages::corelog_schemas::CorelogSchemasRequest;
 use wire::protocol::{ApiError, ErrorCode};
 
 use super::client::{AdminClient, Target};
+use super::error::AdminResult;
 
 impl AdminClient {
+    /// Asks a broker where it serves the registry. Returns `None` for Apache Kafka and for release 0.1.0.
+    pub(crate) fn locate_registry(&self) -> AdminResult<Option<Location>> {
+        if self.versions(Target::Any)?.is_none_or(|it| it.max < Version::V2.level()) {
+            return Ok(None);
+        }
+        let body = serde_json::to_vec(&LogRequest::Locate).expect("the request is serializable as JSON");
+        let request = CorelogSchemasRequest { body: body.into(), ..Default::default() };
+        self.read(Target::Any, &request, 0..=0, |response| match serde_json::from_slice(&response.body) {
+            Ok(LogReply::Location(location)) => Ok(Some(location)),
+            _ => Ok(None),
+        })
+    }
+
     /// Sends `request` to `broker` at most once, and returns the reply with the batches that were read. The client must
     /// be one of a gateway, which needs only the id of a broker to connect.
     ///

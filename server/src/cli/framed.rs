@@ -1,30 +1,43 @@
 //! The schemas of `corelog topic produce` and `corelog topic consume`.
 
+use std::cell::RefCell;
+use std::io::{self, IsTerminal};
 use std::str::FromStr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use clap::Args;
-use schemas::Format;
+use credentials::target::Target;
 
 use super::args::ClientArgs;
+use super::outcome::with_period;
+use super::output::note;
 use crate::admin::AdminClient;
 use crate::admin::clock::now;
 use crate::admin::decoding::{RecordDecoder, Reserve};
-use crate::admin::records::{Data, Decoded, Record};
+use crate::admin::records::Record;
 use crate::registry::client::{RegistryClient, RegistryFlags};
-use crate::registry::decoder::{Decoder, LookupError, SchemaCache, SchemaSource, fetch_schema, fetch_version, frame};
+use crate::registry::decoder::{
+    Decoder, LookupError, Part, SchemaCache, SchemaSource, fetch_latest_id, fetch_schema, fetch_version,
+};
+use crate::registry::encoding::Encoding;
 use crate::registry::workers::Workers;
 use crate::registry::{ResolvedSchema, SchemaKey};
+
+/// How long `topic produce` waits for each response when it looks for the subjects of its topic.
+const SUBJECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 // The flags of `topic consume`. A doc comment would become the description of the command.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Schema registry")]
 pub(super) struct DecodeArgs {
     /// Print Avro, Protobuf and JSON Schema records as JSON, and apply the filters to that form. With --json, add the
-    /// fields key_decoded and value_decoded
+    /// fields key_decoded and value_decoded [default: in a terminal]
     #[arg(long)]
     decode: bool,
+    /// Print and filter the bytes of the records, and ask no schema registry
+    #[arg(long, conflicts_with = "decode")]
+    raw: bool,
     #[command(flatten)]
     registry: RegistryFlags,
 }
@@ -70,16 +83,23 @@ impl FromStr for SubjectVersion {
 
 /// The registry and the workers of a command.
 struct CommandSchemas {
-    registry: RegistryClient,
+    flags: RegistryFlags,
+    cluster: Target,
+    admin: AdminClient,
+    /// Empty until the first use, because most topics have no schemas.
+    registry: OnceLock<RegistryClient>,
     workers: Workers,
-    timeout: Duration,
+    /// True if the user has asked for decoding.
+    is_required: bool,
 }
 
 impl CommandSchemas {
-    fn connect(client: &ClientArgs, flags: &RegistryFlags, admin: &AdminClient) -> Result<CommandSchemas, String> {
-        let registry = flags.connect(&client.cluster.resolve()?, client.timeout)?;
-        registry.check_cluster(admin)?;
-        Ok(CommandSchemas { registry, workers: Workers::new(None), timeout: client.timeout })
+    fn registry(&self) -> Result<&RegistryClient, String> {
+        if let Some(registry) = self.registry.get() {
+            return Ok(registry);
+        }
+        let registry = self.flags.connect(&self.cluster, &self.admin)?;
+        Ok(self.registry.get_or_init(|| registry))
     }
 }
 
@@ -89,7 +109,7 @@ impl SchemaSource for CommandSchemas {
     }
 
     fn resolve(&self, key: &SchemaKey, reserve: Reserve<'_>) -> Result<ResolvedSchema, LookupError> {
-        fetch_schema(&self.registry, key, now() + self.timeout, reserve)
+        fetch_schema(self.registry().map_err(LookupError::Unavailable)?, key, now() + self.admin.timeout(), reserve)
     }
 
     fn is_external(&self) -> bool {
@@ -98,21 +118,43 @@ impl SchemaSource for CommandSchemas {
 
     /// A member of a group would otherwise commit records that it has printed as bytes.
     fn must_be_available(&self) -> bool {
-        true
+        self.is_required
     }
 }
 
 impl DecodeArgs {
-    /// Returns `None` without `--decode`.
+    /// Returns true if the output has the decoded forms. A pipe gets the bytes by default.
+    pub(super) fn prints_decoded(&self) -> bool {
+        self.decode || !self.raw && io::stdout().is_terminal()
+    }
+
+    /// Returns true if the user has asked for decoding.
+    pub(super) fn is_explicit(&self) -> bool {
+        self.decode
+    }
+
+    /// Returns `None` if neither the output nor a condition on a field needs the decoded forms.
     pub(super) fn decoder(
         &self,
         client: &ClientArgs,
         admin: &AdminClient,
+        reads_fields: bool,
     ) -> Result<Option<Arc<dyn RecordDecoder>>, String> {
-        if !self.decode {
+        let is_needed = self.prints_decoded() || reads_fields && !self.raw;
+        if !is_needed {
             return Ok(None);
         }
-        let schemas = CommandSchemas::connect(client, &self.registry, admin)?;
+        let schemas = CommandSchemas {
+            flags: self.registry.clone(),
+            cluster: client.cluster.resolve()?,
+            admin: admin.clone(),
+            registry: OnceLock::new(),
+            workers: Workers::new(None),
+            is_required: self.decode,
+        };
+        if self.decode {
+            schemas.registry()?;
+        }
         Ok(Some(Arc::new(Decoder::new(schemas, SchemaCache::new(None)))))
     }
 }
@@ -124,28 +166,63 @@ pub(super) struct Encoder {
     value: Option<Encoding>,
 }
 
-struct Encoding {
-    schema: ResolvedSchema,
-    message: Option<String>,
+/// The subjects of a topic that `topic produce` does not use, and has not warned of yet.
+pub(super) struct UnusedSubjects(RefCell<Vec<(Part, String)>>);
+
+impl UnusedSubjects {
+    /// Warns if the topic's consumers expect a schema that `record` does not name.
+    pub(super) fn warn_about(&self, record: &Record) {
+        for (part, subject) in self.0.borrow_mut().extract_if(.., |(part, _)| part.is_plain_in(record)) {
+            let part = part.name();
+            note(&format!(
+                "corelog: warning: this topic has a schema, and its consumers may fail on plain {part}s. To encode \
+                 JSON with the schema, pass --{part}-schema {subject}."
+            ));
+        }
+    }
 }
 
 impl EncodeArgs {
+    /// Looks for the subjects of `topic` for which the flags name no schema. A failure does not stop the command.
+    pub(super) fn unused_subjects(&self, client: &ClientArgs, admin: &AdminClient, topic: &str) -> UnusedSubjects {
+        let admin = admin.with_timeout(SUBJECT_TIMEOUT);
+        let mut unused = Vec::new();
+        let mut find = || -> Result<(), String> {
+            let cluster = client.cluster.resolve()?;
+            if self.registry.url(&cluster).is_none() && admin.locate_registry()?.is_none_or(|it| !it.has_topic) {
+                return Ok(());
+            }
+            let registry = self.registry.connect(&cluster, &admin)?;
+            for (part, flag) in [(Part::Value, &self.value_schema), (Part::Key, &self.key_schema)] {
+                let subject = part.subject(topic);
+                let latest = || fetch_latest_id(&registry, &subject, now() + SUBJECT_TIMEOUT, &|_| Ok(()));
+                if flag.is_none() && latest().map_err(|error| error.to_string())?.is_some() {
+                    unused.push((part, subject));
+                }
+            }
+            Ok(())
+        };
+        if let Err(reason) = find()
+            && io::stderr().is_terminal()
+        {
+            note(&format!("corelog: it is unknown whether {topic} has a schema. {}", with_period(&reason)));
+        }
+        UnusedSubjects(RefCell::new(unused))
+    }
+
     /// Fetches the schemas. Returns `None` if the flags name none.
     pub(super) fn encoder(&self, client: &ClientArgs, admin: &AdminClient) -> Result<Option<Encoder>, String> {
         if self.key_schema.is_none() && self.value_schema.is_none() {
             return Ok(None);
         }
-        let CommandSchemas { registry, workers, timeout } = CommandSchemas::connect(client, &self.registry, admin)?;
+        let registry = self.registry.connect(&client.cluster.resolve()?, admin)?;
+        let workers = Workers::new(None);
         let fetch = |SubjectVersion { subject, version }: &SubjectVersion, message: &Option<String>| {
             let failed = |reason: String| format!("Cannot use version {version} of subject {subject}: {reason}");
-            let schema = fetch_version(&registry, subject, version, now() + timeout);
+            let schema = fetch_version(&registry, subject, version, now() + client.timeout);
             let schema = schema.map_err(|error| failed(error.to_string()))?;
             workers.analyze(schema.format, &schema.source).map_err(|error| failed(error.to_string()))?;
-            match message {
-                _ if schema.id <= 0 => Err(failed("the registry has sent no schema id".to_owned())),
-                Some(_) if schema.format != Format::Protobuf => Err(failed("only Protobuf has messages".to_owned())),
-                _ => Ok(Encoding { schema, message: message.clone() }),
-            }
+            Encoding::new(schema, message.clone()).map_err(|reason| failed(reason.to_owned()))
         };
         let key = self.key_schema.as_ref().map(|name| fetch(name, &self.key_message)).transpose()?;
         let value = self.value_schema.as_ref().map(|name| fetch(name, &self.value_message)).transpose()?;
@@ -157,26 +234,13 @@ impl Encoder {
     /// Encodes the key and the value, unless they are null. A record that `consume --decode` has printed is encoded
     /// from its decoded forms.
     pub(super) fn encode(&self, mut record: Record) -> Result<Record, String> {
-        if let Some((encoding, key)) = self.key.as_ref().zip(record.key.as_mut()) {
-            *key = self.encode_data("key", encoding, key, record.key_decoded.take().as_deref())?;
+        if let Some((encoding, json)) = self.key.as_ref().zip(record.key.as_ref().and(record.readable_key())) {
+            record.key = Some(encoding.encode(&self.workers, "key", json).map_err(|error| error.to_string())?);
         }
-        if let Some((encoding, value)) = self.value.as_ref().zip(record.value.as_mut()) {
-            *value = self.encode_data("value", encoding, value, record.value_decoded.take().as_deref())?;
+        if let Some((encoding, json)) = self.value.as_ref().zip(record.value.as_ref().and(record.readable_value())) {
+            record.value = Some(encoding.encode(&self.workers, "value", json).map_err(|error| error.to_string())?);
         }
         Ok(record)
-    }
-
-    fn encode_data(&self, name: &str, to: &Encoding, data: &Data, decoded: Option<&Decoded>) -> Result<Data, String> {
-        let json = decoded.and_then(|it| it.json.as_deref()).or_else(|| str::from_utf8(&data.0).ok());
-        let json = json.ok_or_else(|| format!("the {name} is not UTF-8; expected JSON"))?;
-        let ResolvedSchema { id, format, source } = &to.schema;
-        match self.workers.encode(*format, source, json, to.message.as_deref()) {
-            Ok(data) => Ok(Data(frame(*id, &data))),
-            Err(error) => {
-                let reason = error.to_string();
-                Err(format!("the {name} cannot be encoded with schema {id}: {}", reason.trim_end_matches('.')))
-            }
-        }
     }
 }
 

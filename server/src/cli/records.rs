@@ -128,8 +128,8 @@ pub struct ConsumeArgs {
     /// The fields that --grep searches. header covers the names and the values of headers
     #[arg(long = "in", value_name = "FIELDS", default_value = "all", requires = "grep")]
     scope: SearchScope,
-    /// Print only the records whose value is JSON with this field, such as user.id=42 or items.0.sku=A1. Can be
-    /// repeated
+    /// Print only the records whose JSON or decoded value has this field, such as user.id=42 or items.0.sku=A1. Can
+    /// be repeated
     #[arg(long = "where", value_name = "PATH[=TEXT]")]
     fields: Vec<FieldCondition>,
     /// Print only the records with this header. Can be repeated
@@ -167,11 +167,19 @@ pub(super) fn produce(client: &ClientArgs, args: &ProduceArgs) -> Outcome {
         writer.topic().partition(index)?;
     }
     let encoder = args.schemas.encoder(client, &admin)?;
-    let parse = |line: &[u8], writer: &RecordWriter<'_>| match &encoder {
-        Some(encoder) => encoder.encode(args.parse(line, writer)?),
-        None => args.parse(line, writer),
+    let unused = args.schemas.unused_subjects(client, &admin, &args.topic);
+    let parse = |line: &[u8], writer: &RecordWriter<'_>| {
+        let record = args.parse(line, writer)?;
+        unused.warn_about(&record);
+        match &encoder {
+            Some(encoder) => encoder.encode(record),
+            None => Ok(record),
+        }
     };
     if io::stdin().is_terminal() {
+        // A typed line is written at once, so the warning must precede it.
+        let key = args.key.as_ref().or(args.key_separator.as_ref()).map(|_| Data::default());
+        unused.warn_about(&Record { key, value: Some(Data::default()), ..Record::default() });
         note("Type one record per line, and Ctrl-D to finish.");
     }
     let interrupt = Interrupt::catch();
@@ -268,7 +276,7 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
         return Err(Failure::usage("Pass either --json or --template"));
     }
     let admin = client.connect()?.with_failover();
-    let decoder = args.schemas.decoder(client, &admin)?;
+    let decoder = args.schemas.decoder(client, &admin, !args.fields.is_empty())?;
     let poll_bytes = if decoder.is_some() { DECODING_POLL_BYTES } else { POLL_BYTES };
     let options = ReadOptions {
         partitions: args.partitions,
@@ -289,6 +297,8 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
         topic: &args.topic,
         template: (!is_json).then(|| args.template.unwrap_or_else(|| Template::plain(args.key_separator))),
         is_terminal: io::stdout().is_terminal(),
+        prints_decoded: args.schemas.prints_decoded(),
+        expects_schemas: args.schemas.is_explicit(),
         left: args.max_records.unwrap_or(usize::MAX),
         is_complete: true,
         decoding_notes: 0,
@@ -330,6 +340,10 @@ struct Printer<'t> {
     template: Option<Template>,
     /// Fields are escaped for a terminal, and passed to a pipe or file byte for byte.
     is_terminal: bool,
+    /// False if the decoded forms serve only the filter.
+    prints_decoded: bool,
+    /// False if data of the size of a number or a UUID needs no explanation when it begins like an unknown schema id.
+    expects_schemas: bool,
     /// The number of records that may still be printed.
     left: usize,
     /// False once offsets were deleted before they could be read.
@@ -347,6 +361,10 @@ impl Printer<'_> {
     fn print_all(&mut self, polled: Polled, member: Option<Interrupt>) -> Result<Option<Vec<Record>>, Failure> {
         let Polled { mut records, deleted, undecoded, .. } = polled;
         undecoded.warning().iter().for_each(|warning| self.note_undecoded(warning));
+        for record in records.iter_mut().filter(|_| !self.prints_decoded) {
+            record.key_decoded = None;
+            record.value_decoded = None;
+        }
         self.is_complete &= deleted.is_empty();
         for (partition, offsets) in deleted {
             let (first, last) = (offsets.start, offsets.end - 1);
@@ -365,9 +383,11 @@ impl Printer<'_> {
 
     /// Explains why a key or a value is printed as bytes. The JSON output has the reason itself.
     fn note_reasons(&mut self, record: &Record) {
-        for (name, decoded) in [("key", &record.key_decoded), ("value", &record.value_decoded)] {
-            if let Some(reason) = decoded.as_ref().and_then(|it| it.error.as_ref()).filter(|_| self.template.is_some())
-            {
+        let parts = [("key", &record.key, &record.key_decoded), ("value", &record.value, &record.value_decoded)];
+        for (name, data, decoded) in parts {
+            let may_be_number = !self.expects_schemas && data.as_ref().is_some_and(|it| [8, 16].contains(&it.0.len()));
+            let decoded = decoded.as_ref().filter(|it| it.format.is_some() || !may_be_number);
+            if let Some(reason) = decoded.and_then(|it| it.error.as_ref()).filter(|_| self.template.is_some()) {
                 let partition = record.partition.unwrap_or_default();
                 let place = format!("offset {} of {}-{partition}", record.offset.unwrap_or_default(), self.topic);
                 self.note_undecoded(&format!("the {name} at {place} cannot be decoded: {reason}"));
@@ -412,12 +432,22 @@ impl Printer<'_> {
             match part {
                 Part::Text(text) => self.out.write_all(text.as_bytes())?,
                 Part::Field(field) if !self.is_terminal => self.out.write_all(&field.of(self.topic, record))?,
-                Part::Field(field) => field.of(self.topic, record).utf8_chunks().try_for_each(|chunk| {
-                    write!(self.out, "{}{}", output::escape(chunk.valid()), chunk.invalid().escape_ascii())
-                })?,
+                Part::Field(field) => write_readable(&mut self.out, &field.of(self.topic, record))?,
             }
         }
         self.out.write_all(b"\n")
+    }
+}
+
+/// Writes a field for a terminal. Binary data of the size of Kafka's integers appears in hex and as a number.
+fn write_readable(out: &mut Vec<u8>, bytes: &[u8]) -> io::Result<()> {
+    let is_text = || str::from_utf8(bytes).is_ok_and(|text| text.chars().all(|c| !c.is_control() || c.is_whitespace()));
+    match (bytes.try_into().map(i32::from_be_bytes), bytes.try_into().map(i64::from_be_bytes)) {
+        (Ok(number), _) if !is_text() => write!(out, "{number:#010x} ({number})"),
+        (_, Ok(number)) if !is_text() => write!(out, "{number:#018x} ({number})"),
+        _ => bytes
+            .utf8_chunks()
+            .try_for_each(|chunk| write!(out, "{}{}", output::escape(chunk.valid()), chunk.invalid().escape_ascii())),
     }
 }
 
@@ -431,6 +461,8 @@ mod tests {
             topic: "t",
             template,
             is_terminal: true,
+            prints_decoded: true,
+            expects_schemas: false,
             left: 1,
             is_complete: true,
             decoding_notes: 0,
@@ -444,6 +476,15 @@ mod tests {
     fn a_value_cannot_control_the_terminal() {
         let record = Record { value: Some(Data(b"a\x1b[2J\xff".to_vec())), ..Record::default() };
         assert_eq!(printed("{value}", &record), "a\\u{1b}[2J\\xff\n");
+    }
+
+    #[test]
+    fn integers_have_one_form_whether_or_not_they_are_utf8() {
+        let shown = |bytes: &[u8]| printed("{key}", &Record { key: Some(bytes.into()), ..Record::default() });
+        assert_eq!(shown(&255_i32.to_be_bytes()), "0x000000ff (255)\n");
+        assert_eq!(shown(&256_i32.to_be_bytes()), "0x00000100 (256)\n");
+        assert_eq!(shown(&(-2_i64).to_be_bytes()), "0xfffffffffffffffe (-2)\n");
+        assert_eq!(shown(b"text"), "text\n");
     }
 
     #[test]

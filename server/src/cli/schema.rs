@@ -89,12 +89,8 @@ enum SchemaCommand {
 }
 
 pub(super) fn run(SchemaArgs { command, client, registry }: SchemaArgs) -> Outcome {
-    let connect = || -> Result<RegistryClient, String> {
-        let cluster = client.target()?;
-        let connected = registry.connect(&cluster, client.timeout)?;
-        connected.check_cluster(&client.connect_to(cluster))?;
-        Ok(connected)
-    };
+    let connect =
+        || -> Result<RegistryClient, String> { registry.connect(&client.cluster.resolve()?, &client.connect()?) };
     match command {
         SchemaCommand::List(args) => show::list(&client, &connect()?, args),
         SchemaCommand::Get(args) => show::get(&client, &connect()?, args),

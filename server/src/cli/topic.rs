@@ -321,9 +321,7 @@ fn delete(client: &ClientArgs, mut names: Vec<String>, confirm: ConfirmArgs) -> 
         topics.iter().map(|topic| format!("{} ({})", topic.name, count(topic.partitions.len(), "partition")));
     let described = format!("{} with {}", described.collect::<Vec<_>>().join(", "), output::max_records(total));
     let warning = match topics.iter().any(|topic| topic.name == engine::node::schema_log::TOPIC) {
-        true => {
-            " Without the schemas of the registry, records cannot be decoded, and their ids will name other schemas."
-        }
+        true => " Without the schemas of the registry, records cannot be decoded.",
         false => "",
     };
     if confirm.confirm(&format!("Delete {described}?{warning}"))? {

@@ -10,6 +10,7 @@
 pub(crate) mod api;
 mod assets;
 mod body;
+mod connections;
 mod monitoring;
 mod origin;
 mod preflight;

@@ -17,6 +17,7 @@ use registry::{Error, Reply};
 
 use super::api::service::{Api, peer_of};
 use super::body::{header_text, retaining, to_json};
+use super::connections::keep_until_response;
 use super::origin::{check_origin, is_from_browser};
 use super::problem::Problem;
 use crate::admin::{AdminError, ErrorKind};
@@ -27,6 +28,9 @@ use crate::runtime;
 
 /// The path of the API on the HTTP port.
 pub(super) const PREFIX: &str = "/registry";
+/// The resources that the HTTP port also has without [`PREFIX`], because some tools drop the path of a registry's URL.
+pub(super) const ROOT_PATHS: [&str; 7] =
+    ["/subjects", "/schemas", "/config", "/mode", "/compatibility", "/contexts", "/associations"];
 
 /// The media types of a body. A form of another site can send none of them.
 const MEDIA_TYPES: [&str; 4] = [
@@ -133,11 +137,12 @@ impl RegistryApi {
             }
             false => (Bytes::new(), None),
         };
+        keep_until_response(&head);
         if !memory.try_grow(BODY_FACTOR * body.len()) {
             return Err(Error::unavailable("The node has no memory for the body. Try again, or raise --memory."));
         }
         let path = head.uri.path();
-        let path = if self.port == Port::Shared { &path[PREFIX.len()..] } else { path };
+        let path = path.strip_prefix(PREFIX).filter(|_| self.port == Port::Shared).unwrap_or(path);
         let request =
             registry::Request::parse(head.method.as_str(), path, head.uri.query().unwrap_or_default(), &body)?;
         memory.shrink_to(2 * body.len());

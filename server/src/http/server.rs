@@ -1,16 +1,15 @@
 //! Accepts the connections of the HTTP port, and routes their requests.
 //!
 //! A client gets `READ_TIMEOUT` for the TLS handshake and for the head of each request, and `WRITE_TIMEOUT` to take
-//! each response. At the connection limit, a new connection replaces an old one of the busiest network. Idle or slow
-//! clients therefore cannot block a probe.
+//! each response. `connections` limits their number.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -18,7 +17,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::header::{
-    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+    CACHE_CONTROL, CONNECTION, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
 };
 use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -27,15 +26,14 @@ use corelog_broker::broker::BrokerConfig;
 use corelog_broker::limits::ACCEPT_PAUSE;
 use corelog_broker::security::tls::Tls;
 use engine::node::Message;
+use engine::node::schema_log::RegistryPort;
 use engine_metadata::metadata::brokers::{EndpointType, address};
 use engine_runtime::io::mailbox::ExternalSender;
-use engine_runtime::link::eviction::select_eviction_victim;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Notify, Semaphore};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::{Sleep, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tower_service::Service;
@@ -43,6 +41,7 @@ use tower_service::Service;
 use super::api::service::{Api, peer_of};
 use super::assets;
 use super::body::{CONTENT_TYPE_EVENTS, header_text};
+use super::connections::{Connections, OpenConnection, Phase};
 use super::monitoring::Monitoring;
 use super::origin::check_host;
 use super::problem::Problem;
@@ -65,6 +64,8 @@ const CONNECTION_BYTES: usize = 128 << 10;
 /// HTTP server's memory.
 const MIN_CONNECTIONS: usize = 32;
 const MAX_CONNECTIONS: usize = 512;
+/// The connections that wait in the kernel beyond that limit.
+const MAX_QUEUED_CONNECTIONS: u32 = 4_096;
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 22;
 
@@ -113,6 +114,14 @@ pub fn start(
     let failed = |error: io::Error| format!("Cannot start the HTTP server: {error}.");
     let runtime = runtime::handle().map_err(failed)?;
     let _in_runtime = runtime.enter();
+    let is_shared = listener.is_some() && settings.console.mode != ConsoleMode::Off;
+    let served = if is_shared { &listener } else { &registry_listener };
+    if let Some((registry, served)) = registry.as_ref().zip(served.as_ref()) {
+        let number = served.local_addr().map_err(failed)?.port();
+        let needs_tls = config.security.metrics.as_ref().is_some_and(|guard| guard.tls.is_some());
+        config.shared.registry_port.get_or_init(|| RegistryPort { number, is_own: !is_shared, needs_tls });
+        runtime.spawn(registry.clone().load_once_created());
+    }
     let apis = registry.map(|registry| (Api::start(node, settings.console.clone(), registry.clone()), registry));
     if let Some((listener, (api, registry))) = registry_listener.zip(apis.clone()) {
         let service = Arc::new(RegistryApi { api, registry, port: Port::Own });
@@ -184,7 +193,9 @@ fn router(config: &Arc<BrokerConfig>, console: &ConsoleConfig, apis: Option<(Arc
             monitoring.respond(head, &peer).await
         }
     });
-    let registry_paths = ["", "/", "/{*rest}"].map(|rest| format!("{}{rest}", registry::PREFIX));
+    let roots = [registry::PREFIX].into_iter().chain(registry::ROOT_PATHS);
+    let registry_paths =
+        Vec::from_iter(roots.flat_map(|root| ["", "/", "/{*rest}"].map(|rest| format!("{root}{rest}"))));
     let Some((api, registry)) = apis.filter(|_| console.mode != ConsoleMode::Off) else {
         let detail = match console.mode {
             ConsoleMode::Off => "This node was started with --console off.",
@@ -216,21 +227,10 @@ fn router(config: &Arc<BrokerConfig>, console: &ConsoleConfig, apis: Option<(Arc
     api.add_routes(router)
 }
 
-/// An open connection.
-struct OpenConnection {
-    address: IpAddr,
-    /// True from the beginning of a response until the next request, unless the response is a stream of events.
-    is_idle: AtomicBool,
-    is_evicted: AtomicBool,
-    evicted: Notify,
-}
-
 struct Server {
     config: Arc<BrokerConfig>,
     bound: IpAddr,
     router: Router,
-    /// In the order in which they were accepted.
-    connections: Mutex<BTreeMap<u64, Arc<OpenConnection>>>,
 }
 
 impl Server {
@@ -242,13 +242,10 @@ impl Server {
     ) -> io::Result<(Server, TcpListener, SocketAddr)> {
         let address = listener.local_addr()?;
         listener.set_nonblocking(true)?;
-        let server = Server {
-            config: config.clone(),
-            bound: address.ip().to_canonical(),
-            router,
-            connections: Mutex::default(),
-        };
-        Ok((server, TcpListener::from_std(listener)?, address))
+        let server = Server { config: config.clone(), bound: address.ip().to_canonical(), router };
+        // The standard library's queue is too short for the applications that start after an outage.
+        let listener = TcpSocket::from_std_stream(OwnedFd::from(listener).into()).listen(MAX_QUEUED_CONNECTIONS)?;
+        Ok((server, listener, address))
     }
 
     /// Returns the TLS state of the port, if it accepts no plaintext.
@@ -282,19 +279,13 @@ impl Server {
     async fn accept(self: Arc<Self>, listener: TcpListener) {
         let by_descriptors = self.config.node.descriptors.map_or(usize::MAX, |all| all / 16);
         let by_memory = self.config.shared.http_memory.limit() / 4 / CONNECTION_BYTES;
-        let slots = Arc::new(Semaphore::new(by_descriptors.min(by_memory).clamp(MIN_CONNECTIONS, MAX_CONNECTIONS)));
-        for number in 0.. {
+        let mut connections = Connections::new(by_descriptors.min(by_memory).clamp(MIN_CONNECTIONS, MAX_CONNECTIONS));
+        loop {
             let Ok((stream, address)) = listener.accept().await else {
                 sleep(ACCEPT_PAUSE).await;
                 continue;
             };
-            if slots.available_permits() == 0 {
-                self.evict();
-            }
-            let slot = slots.clone().acquire_owned().await.expect("the semaphore is never closed");
-            let (is_idle, is_evicted, evicted) = Default::default();
-            let connection = Arc::new(OpenConnection { address: address.ip(), is_idle, is_evicted, evicted });
-            self.connections().insert(number, connection.clone());
+            let (connection, slot) = connections.admit(address.ip()).await;
             let server = self.clone();
             tokio::spawn(async move {
                 let memory = server.config.shared.http_memory.empty_charge();
@@ -303,25 +294,8 @@ impl Server {
                 let serve = async { drop(server.serve(stream, address, &connection).await) };
                 futures_lite::future::or(connection.evicted.notified(), serve).await;
                 drop(slot);
-                server.connections().remove(&number);
             });
         }
-    }
-
-    /// Closes the oldest connection of the network that has the most. One that has been served and is idle goes
-    /// first. A new one is not preferred, since it may be a probe.
-    fn evict(&self) {
-        let connections = self.connections();
-        let mut candidates = Vec::from_iter(connections.values().filter(|it| !it.is_evicted.load(Ordering::Relaxed)));
-        candidates.sort_by_cached_key(|it| !it.is_idle.load(Ordering::Relaxed));
-        if let Some(victim) = select_eviction_victim(candidates.iter().map(|it| it.address)).map(|at| candidates[at]) {
-            victim.is_evicted.store(true, Ordering::Relaxed);
-            victim.evicted.notify_one();
-        }
-    }
-
-    fn connections(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<OpenConnection>>> {
-        self.connections.lock().expect("the connection list lock is not poisoned")
     }
 
     async fn serve(&self, stream: TcpStream, address: SocketAddr, connection: &Arc<OpenConnection>) -> io::Result<()> {
@@ -333,12 +307,16 @@ impl Server {
         let (peer, router, connection) = (Arc::new(peer), self.router.clone(), connection.clone());
         let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
             request.extensions_mut().insert(peer.clone());
+            request.extensions_mut().insert(connection.clone());
             let (response, connection) = (router.clone().call(request.map(Body::new)), connection.clone());
             async move {
-                connection.is_idle.store(false, Ordering::Relaxed);
-                let Ok(response) = response.await;
+                connection.enter(Phase::Open);
+                let Ok(mut response) = response.await;
                 let is_stream = header_text(response.headers(), CONTENT_TYPE) == Some(CONTENT_TYPE_EVENTS);
-                connection.is_idle.store(!is_stream, Ordering::Relaxed);
+                connection.enter(if is_stream { Phase::Open } else { Phase::Idle });
+                if connection.should_close() {
+                    response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+                }
                 Ok::<_, Infallible>(with_security_headers(response))
             }
         });

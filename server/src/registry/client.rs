@@ -103,9 +103,9 @@ impl RegistryClient {
         base(&self.target.urls[self.current.load(Relaxed)])
     }
 
-    /// Checks that the default URL leads to the cluster of `admin`. On a host with several nodes, the default HTTP port
+    /// Checks that the default URL leads to the cluster of `admin`. Behind a mapping of ports, the HTTP port
     /// may belong to another cluster. A URL that the user has named is not checked.
-    pub(crate) fn check_cluster(&self, admin: &AdminClient) -> Result<(), String> {
+    fn check_cluster(&self, admin: &AdminClient) -> Result<(), String> {
         if !self.target.is_default {
             return Ok(());
         }
@@ -240,7 +240,7 @@ impl RegistryClient {
     }
 }
 
-const DEFAULT_URL_REMEDY: &str = ". This is the default URL, on the default HTTP port of the bootstrap broker. Pass \
+const DEFAULT_URL_REMEDY: &str = ". This is the default URL, on the HTTP port of the bootstrap broker. Pass \
     --schema-registry-url with the broker's --http address and the path /registry, or with the URL of another registry";
 
 fn base(url: &Url) -> &str {

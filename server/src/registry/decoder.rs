@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 pub(crate) use self::cache::SchemaCache;
-pub(crate) use self::external::{fetch_schema, fetch_version};
-pub(crate) use self::framing::frame;
-use self::framing::{Framed, Part, guid_text};
+pub(crate) use self::external::{fetch_latest_id, fetch_schema, fetch_version};
+use self::framing::{Framed, guid_text};
+pub(crate) use self::framing::{Part, frame};
 use super::workers::{WorkerError, Workers};
 use super::{ResolvedSchema, SchemaKey};
 use crate::admin::clock::now;

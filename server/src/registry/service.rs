@@ -45,6 +45,11 @@ impl Registry {
         Arc::new(Registry { node, store, authorizer, workers })
     }
 
+    /// Loads the topic as soon as it exists, so that its ids resolve during a later outage (G10).
+    pub(crate) async fn load_once_created(self: Arc<Self>) {
+        self.store.load_once_created().await;
+    }
+
     pub(crate) fn workers(&self) -> &Workers {
         &self.workers
     }
@@ -81,6 +86,13 @@ impl Registry {
             access.audit_change(change, outcome.as_ref().err());
         }
         outcome.map(|outcome| outcome.reply)
+    }
+
+    /// Returns the id of the latest version of `subject`, or `None` if it has none. Blocks.
+    pub(crate) fn latest_id(&self, caller: &Caller, subject: &str) -> Result<Option<i32>, Error> {
+        let access = self.access_of(caller);
+        let view = block_on(view_for(&self.store_for(&access, RESOLVE_TIMEOUT), &access, &Query::for_latest(subject)))?;
+        self.with_session(&access, |session| session.latest_id(&view, subject))
     }
 
     /// Returns the schema of a record, if `caller` may read it. Blocks.

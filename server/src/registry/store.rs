@@ -1,8 +1,8 @@
 //! Connects a node's registry to the topic `_schemas`.
 //!
-//! One thread runs the [`Follower`], from the first request on. A request takes a *ticket*, and waits until a read that
-//! began after that has reached the end of the topic. All requests that arrive during one read share the next one
-//! (schema registry G10).
+//! One thread runs the [`Follower`], which reads on every second while the topic exists. A request takes a *ticket*,
+//! and waits until a read that began after that has reached the end of the topic. All requests that arrive during one
+//! read share the next one (schema registry G10).
 
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use corelog_broker::allocator::release_free_memory;
 use corelog_broker::http_memory::Charge;
 use corelog_broker::security::caller::Caller;
-use engine::node::schema_log::{LogReply, LogRequest};
+use engine::node::schema_log::{LogReply, LogRequest, TOPIC};
 use engine_metadata::metadata::brokers::EndpointType;
 use engine_storage::shard::SubjectIds;
 use futures_lite::future::block_on;
@@ -28,7 +28,7 @@ use crate::runtime;
 
 /// The user of the registry's own connections. It needs no ACL.
 const USER: &str = "corelog-schema-registry";
-/// The time limits of one read, and of one change. A leader gives an append five seconds.
+/// The time limits of one read or reservation, and of one change. A leader gives an append five seconds.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(7);
 /// How long a request waits for the follower, which repeats failed reads for that long.
@@ -36,8 +36,10 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(12);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// The longest pause before a change is repeated, in milliseconds.
 const MAX_PAUSE_MS: u8 = 50;
-/// The age from which the use of a view makes the follower read on, so that it learns of deletions.
-const MAX_VIEW_AGE: Duration = Duration::from_secs(5);
+/// The time after which the follower reads on without a request.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause after an error that needs the operator, and after a failed reservation of ids.
+const FAILURE_DELAY: Duration = Duration::from_secs(5);
 /// Beyond the HTTP memory divided by this number, the state accepts only deletions (G18).
 const STATE_DIVISOR: usize = 4;
 /// A node does not load a state that is this many times as large. Another node or registry may have written it.
@@ -113,25 +115,55 @@ impl SharedStore {
         progress.ticket
     }
 
-    /// Runs the follower whenever a ticket waits for it. Never returns.
+    fn has_topic(&self) -> bool {
+        self.node.is_serving() && self.node.config.shared.image().topic(TOPIC).is_some()
+    }
+
+    /// Waits until the topic exists, and starts the follower.
+    pub(super) async fn load_once_created(self: &Arc<Self>) {
+        while !self.has_topic() {
+            tokio::time::sleep(FOLLOW_INTERVAL).await;
+        }
+        self.take_ticket();
+    }
+
+    /// Waits until a ticket or the time calls for a read, and returns the newest ticket.
+    fn await_read(&self) -> u64 {
+        let is_idle = |it: &mut Progress| {
+            it.ticket == self.completed.load(Ordering::Relaxed) || now() > it.ticket_at + CATCH_UP_TIMEOUT
+        };
+        loop {
+            let has_topic = self.has_topic();
+            let waited = self.requested.wait_timeout_while(self.progress(), FOLLOW_INTERVAL, is_idle);
+            let (progress, wait) = waited.expect("the lock of the registry's view is not poisoned");
+            let is_loaded = progress.view.as_ref().is_some_and(|view| view.has_topic());
+            // A topic that is too large is loaded again only for a request.
+            if !wait.timed_out() || (has_topic || is_loaded) && progress.error.as_ref().is_none_or(is_transient) {
+                return progress.ticket;
+            }
+        }
+    }
+
+    /// Runs the follower. Never returns.
     fn follow(&self) {
         let memory = &self.node.config.shared.http_memory;
         let reader = Reader { store: self, state: memory.empty_charge(), page: memory.empty_charge() };
         let mut follower = Follower::default();
+        let mut next_reservation = now();
         loop {
-            let is_idle = |it: &mut Progress| {
-                it.ticket == self.completed.load(Ordering::Relaxed) || now() > it.ticket_at + CATCH_UP_TIMEOUT
-            };
-            let progress = self.requested.wait_while(self.progress(), is_idle);
-            let ticket = progress.expect("the lock of the registry's view is not poisoned").ticket;
-            let error = block_on(follower.catch_up(&reader, &reader)).err();
+            let ticket = self.await_read();
+            let result = block_on(follower.catch_up(&reader, &reader));
+            let error = result.as_ref().err().cloned();
             reader.page.shrink_to(0);
             if error.is_none() {
                 self.completed.store(ticket, Ordering::Release);
             }
-            let delay = error.as_ref().map(|error| if is_transient(error) { RETRY_DELAY } else { MAX_VIEW_AGE });
+            let delay = error.as_ref().map(|error| if is_transient(error) { RETRY_DELAY } else { FAILURE_DELAY });
             self.progress().error = error;
             self.attempted.notify_waiters();
+            if result.is_ok_and(|view| now() >= next_reservation && block_on(view.reserve_used_ids(&reader)).is_err()) {
+                next_reservation = now() + FAILURE_DELAY;
+            }
             release_free_memory();
             delay.into_iter().for_each(sleep);
         }
@@ -141,7 +173,11 @@ impl SharedStore {
         if !self.node.is_serving() {
             return Err(ApiError::new(ErrorCode::NetworkException, "The node is starting."));
         }
-        let timeout = if matches!(request, LogRequest::Read(_)) { READ_TIMEOUT } else { CHANGE_TIMEOUT };
+        let timeout = if matches!(request, LogRequest::Read(_) | LogRequest::ReserveIds { .. }) {
+            READ_TIMEOUT
+        } else {
+            CHANGE_TIMEOUT
+        };
         let broker = broker.unwrap_or(self.node.config.node.node_id);
         AdminClient::new(self.connections.clone(), timeout).schema_log(broker, request, batch)
     }
@@ -232,14 +268,7 @@ impl Brokers for RequestStore<'_> {
 
 impl Store for RequestStore<'_> {
     fn last_view(&self) -> Option<Arc<View>> {
-        let progress = self.store.progress();
-        let view = progress.view.clone()?;
-        let is_old = now() > progress.ticket_at + MAX_VIEW_AGE;
-        drop(progress);
-        if is_old {
-            self.store.take_ticket();
-        }
-        Some(view)
+        self.store.progress().view.clone()
     }
 
     async fn catch_up(&self) -> Result<Arc<View>, Error> {

@@ -1,7 +1,9 @@
 //! Tests the decoding and encoding of records with schemas, and the worker processes that do it.
 
 use std::fs;
+use std::io::Write;
 use std::net::TcpListener;
+use std::process::{Command, Stdio};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
@@ -41,7 +43,7 @@ impl Node {
         let http = Http::new(http_address(&broker.log()));
         http.create_topic("t", 1);
         let url = format!("http://{}/registry", http_address(&broker.log()));
-        let cli = Cli::new(broker.address).with(&["--schema-registry-url", &url]);
+        let cli = Cli::new(broker.address);
         Node { broker, http, url, cli, _folder: folder }
     }
 
@@ -71,9 +73,7 @@ impl Node {
 
     /// Returns the process ids of the broker's workers.
     fn workers(&self) -> Vec<u32> {
-        let entries = fs::read_dir("/proc").expect("/proc is mounted").flatten();
-        let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        ids.filter(|id| parent_of(*id) == Some(self.broker.id())).collect()
+        children_of(self.broker.id())
     }
 }
 
@@ -82,6 +82,12 @@ fn records(http: &Http, query: &str) -> Value {
     let is_decoded = |records: &Value| !records.to_string().contains("used up the time for decoding");
     let read = || http.all_pages(&format!("topics/t/records?limit=500&{query}"));
     await_some("the decoded records", || Some(read()).filter(is_decoded))
+}
+
+fn children_of(parent: u32) -> Vec<u32> {
+    let entries = fs::read_dir("/proc").expect("/proc is mounted").flatten();
+    let ids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    ids.filter(|id| parent_of(*id) == Some(parent)).collect()
 }
 
 /// Returns `None` if the process has ended.
@@ -142,6 +148,70 @@ fn records_of_all_formats_are_encoded_and_decoded() {
     node.produce("copy --format json", &node.cli.ok("topic consume t --decode --json"));
     assert_eq!(node.cli.ok("topic consume copy --json"), raw);
     node.cli.fails("topic produce t --value-schema absent", 1, "subject absent");
+}
+
+#[test]
+fn the_api_encodes_with_the_subject_of_the_topic_and_names_the_wrong_field() {
+    let registry = Node::start("encoding-api", &[]);
+    let external = Node::start("encoding-api-external", &["--schema-registry-url", &registry.url]);
+    for (format, schema, field) in
+        [("AVRO", USER, "User.name"), ("PROTOBUF", USER_PROTO, "User.name"), ("JSON", USER_JSON, "/name")]
+    {
+        register(&registry.http, &format!("{format}-value"), format, schema).expect(200);
+        for Node { http, .. } in [&registry, &external] {
+            http.create_topic(format, 1);
+            let schemas = http.get(&format!("topics/{format}/schemas")).expect(200).json();
+            assert_eq!([&schemas["key"], &schemas["value"]["format"]], [&Value::Null, &json!(format)]);
+            let path = format!("topics/{format}/records");
+            let produce = |second: Value| {
+                let records = json!([{ "value": r#"{"name": "a"}"# }, { "value": second }]);
+                http.post(&path, json!({ "records": records, "value_schema": {} }))
+            };
+            produce(json!(r#"{"name": 5}"#)).expect_problem(400, field);
+            produce(Value::Null).expect(200);
+            http.post(&path, json!({ "records": [], "key_schema": {} })).expect_problem(400, "has no version");
+            let decoded = column(&http.get(&path).expect(200).json()["items"], "value_decoded");
+            assert_eq!(column(&decoded, "json"), json!([r#"{"name":"a"}"#, null]));
+        }
+    }
+}
+
+#[test]
+fn commands_know_the_schema_of_a_topic_and_a_pipe_gets_the_bytes() {
+    let node = Node::start("decoding-defaults", &[]);
+    register_avro(&node.http, "t-value", USER);
+    let produce = |flags: &str, input: &str| {
+        node.cli.run_with_input(&format!("topic produce t {flags}"), input.as_bytes()).expect_status(0).stderr
+    };
+    let users = "{\"name\":\"a\"}\n{\"name\":\"b\"}\n";
+    assert_eq!(produce("--key k --value-schema t-value", users), "");
+    assert_eq!(produce("--dry-run --format json", &node.cli.ok("topic consume t --json")), "");
+    await_some("the warning", || {
+        (produce("--dry-run", users).matches("--value-schema t-value").count() == 1).then_some(())
+    });
+
+    assert_eq!(node.cli.ok("topic consume t"), "\0\0\0\0\x01\x02a\n\0\0\0\0\x01\x02b\n");
+    assert_eq!(node.cli.ok("topic consume t --where name=b"), "\0\0\0\0\x01\x02b\n");
+    assert_eq!(node.cli.ok("topic consume t --where name=b --raw"), "");
+    node.cli.fails("topic consume t --decode --where id>1", 2, "expected PATH=TEXT");
+}
+
+#[test]
+#[ignore = "long"]
+fn a_command_waits_for_a_worker_that_gets_no_cpu_time() {
+    let node = Node::start("decoding-starved", &[]);
+    register_avro(&node.http, "t-value", "\"int\"");
+    let mut command = node.cli.command("topic produce t --value-schema t-value").stdin(Stdio::piped()).spawn().unwrap();
+    let mut input = command.stdin.take().unwrap();
+    input.write_all(b"1\n").unwrap();
+    await_some("the first record", || node.records("raw=true").get(0).cloned());
+    let worker = children_of(command.id()).pop().unwrap();
+    Command::new("kill").args(["-STOP", &worker.to_string()]).status().unwrap();
+    input.write_all(b"2\n").unwrap();
+    drop(input);
+    let output = command.wait_with_output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(node.cli.ok("topic consume t --decode"), "1\n2\n");
 }
 
 #[test]
@@ -244,9 +314,8 @@ fn decoding_needs_the_right_to_read_the_schema() {
     assert_eq!(decoded(&anonymous.with_password("ada", PASSWORD)), json!(["1", null]));
 
     let properties = format!(
-        "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=PLAIN\nschema.registry.url=http://{}/registry\n\
-         sasl.jaas.config=PlainLoginModule required username=\"ada\" password=\"{PASSWORD}\";\n",
-        http_address(&broker.log())
+        "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=PLAIN\n\
+         sasl.jaas.config=PlainLoginModule required username=\"ada\" password=\"{PASSWORD}\";\n"
     );
     write_file(&folder, "ada.properties", &properties);
     let words = format!("topic consume t --decode --command-config {}", folder.path("ada.properties").display());
@@ -315,7 +384,7 @@ fn a_worker_is_replaced_and_ends_when_idle_or_with_its_node() {
     };
     let await_end = |worker| await_some("the end of the worker", || parent_of(worker).is_none().then_some(()));
     let killed = start_worker("killed");
-    std::process::Command::new("kill").args(["-KILL", &killed.to_string()]).status().unwrap();
+    Command::new("kill").args(["-KILL", &killed.to_string()]).status().unwrap();
     await_end(killed);
     await_end(start_worker("idle"));
     let orphan = start_worker("orphan");

@@ -1,6 +1,8 @@
 //! Tests the schema registry of a node: access, its ports, its topic, and the validation of produced records.
 
 use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use serde_json::{Value, json};
@@ -215,6 +217,102 @@ fn the_topic_of_another_registry_is_served_and_taken_over() {
     let code =
         client.request(&AlterConfigsRequest { resources, validate_only: false }, 2, |it| it.responses[0].error_code);
     assert_eq!(code.expect("the broker responds"), ErrorCode::InvalidConfig.code());
+
+    delete_topic(&cli);
+    assert_eq!(register(&http, "c", &record_schema("C")), 1_001);
+}
+
+/// Deletes the topic in the way that the first refusal describes.
+fn delete_topic(cli: &Cli) {
+    let release = "topic alter _schemas --config schema.registry.owner=none";
+    cli.fails("topic delete _schemas --yes", 1, release);
+    cli.ok(&format!("{release} --yes"));
+    cli.ok("topic delete _schemas --yes");
+}
+
+#[test]
+fn an_id_of_level_1_keeps_its_meaning_after_the_upgrade_and_the_deletion_of_the_topic() {
+    let folder = Folder::new("registry-deletion");
+    let flags = "--listen 127.0.0.1:0 --http 127.0.0.1:0";
+    let broker = start(&folder, &format!("{flags} --set corelog.version.max=1")).expect("the broker starts");
+    assert_eq!(register(&registry_of(&broker.log()), "a", &record_schema("Cents")), 1);
+    Cli::new(broker.address).fails("topic delete _schemas --yes", 1, "corelog cluster upgrade");
+    assert!(broker.stop().status.success());
+
+    let broker = start(&folder, flags).expect("the broker starts");
+    let cli = Cli::new(broker.address);
+    cli.ok("cluster upgrade --yes");
+    // The registry reserves the ids of one read before it begins the next.
+    for _ in 0..2 {
+        registry_of(&broker.log()).get("/registry/subjects").expect(200);
+    }
+    delete_topic(&cli);
+    assert!(broker.stop().status.success());
+
+    let broker = start(&folder, flags).expect("the broker starts");
+    let http = registry_of(&broker.log());
+    assert_eq!(["Age", "Name"].map(|name| register(&http, name, &record_schema(name))), [1_001, 1_002]);
+    http.get("/registry/schemas/ids/1").expect(404);
+}
+
+#[test]
+fn tools_find_the_registry_without_its_path_or_its_port() {
+    let folder = Folder::new("registry-discovery");
+    let flags = "--listen 127.0.0.1:0 --http 127.0.0.1:0";
+    let broker = start(&folder, flags).expect("the broker starts");
+    let http = registry_of(&broker.log());
+    http.post("/subjects/orders/versions", json!({ "schema": record_schema("A") })).expect(200);
+    assert_eq!(["/subjects", "/schemas/ids/1", "/config"].map(|path| http.get(path).status), [200; 3]);
+    assert!(broker.stop().status.success());
+
+    let broker = start(&folder, &format!("{flags} --console off")).expect("the broker starts");
+    registry_of(&broker.log()).get("/subjects").expect(403);
+    Cli::new(broker.address).fails("schema list", 1, "serves no schema registry");
+    assert!(broker.stop().status.success());
+
+    let flags = format!("{flags} --console off --schema-registry 127.0.0.1:0");
+    let broker = start(&folder, &flags).expect("the broker starts");
+    assert!(Cli::new(broker.address).ok("schema list").contains("orders"));
+}
+
+#[test]
+fn a_burst_beyond_the_connection_limit_gets_every_response() {
+    let folder = Folder::new("registry-burst");
+    let broker = start(&folder, "--listen 127.0.0.1:0 --http 127.0.0.1:0").expect("the broker starts");
+    let http = registry_of(&broker.log());
+    register(&http, "first", "\"int\"");
+    let body = json!({ "schema": "\"int\"" }).to_string();
+    let headers = format!("Content-Type: application/json\r\nContent-Length: {}", body.len());
+    let send = |number: usize| {
+        let mut socket = TcpStream::connect(http.address).expect("the broker is listening");
+        let request = format!("POST /registry/subjects/s{number}/versions HTTP/1.1\r\n{headers}\r\n\r\n{body}");
+        socket.write_all(request.as_bytes()).expect("the connection is open");
+        socket
+    };
+    for mut socket in Vec::from_iter((0..100).map(send)) {
+        let mut status = [0; 12];
+        socket.read_exact(&mut status).expect("the broker responds");
+        assert_eq!(&status, b"HTTP/1.1 200");
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn a_node_follows_the_topic_without_being_asked() {
+    let mut cluster = Cluster::of_three(163, &[1, 2]);
+    let nodes = [0, 1, 2].map(|number| registry_of(&cluster.log(number)));
+    let deleted = register(&nodes[1], "deleted", &record_schema("Deleted"));
+    let kept = register(&nodes[0], "kept", &record_schema("Kept"));
+    for path in ["deleted", "deleted?permanent=true"] {
+        nodes[0].send("DELETE", &format!("/registry/subjects/{path}"), Value::Null).expect(200);
+    }
+    // Any request that shows a node's progress would make the node read.
+    std::thread::sleep(std::time::Duration::from_secs(8));
+    nodes[1].get(&format!("/registry/schemas/ids/{deleted}")).expect(404);
+    cluster.kill(0);
+    cluster.kill(1);
+    await_some("the loss of the leader", || (nodes[2].get("/ready").status == 503).then_some(()));
+    nodes[2].get(&format!("/registry/schemas/ids/{kept}")).expect(200);
 }
 
 fn framed(id: i64) -> Value {

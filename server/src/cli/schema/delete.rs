@@ -21,12 +21,15 @@ pub(super) struct DeleteArgs {
     /// Also remove the schema ids. Records with a removed schema can no longer be decoded
     #[arg(long)]
     permanent: bool,
+    /// Delete even if other schemas refer to a version. Their references still resolve
+    #[arg(long, conflicts_with = "permanent")]
+    force: bool,
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
 
 pub(super) fn run(client: &ClientArgs, registry: &RegistryClient, args: DeleteArgs) -> Outcome {
-    let DeleteArgs { subject, version, permanent, confirm } = args;
+    let DeleteArgs { subject, version, permanent, force, confirm } = args;
     let reader = Reader::new(registry, client.timeout);
     let mut versions = reader.versions(&subject)?;
     let mut path = subject_path(&subject);
@@ -53,7 +56,8 @@ pub(super) fn run(client: &ClientArgs, registry: &RegistryClient, args: DeleteAr
     if confirm.confirm(&question)? {
         // A registry removes only what is soft-deleted.
         if has_live {
-            registry.request(Method::DELETE, &path, None)?;
+            let query = if force { "?force=true" } else { "" };
+            registry.request(Method::DELETE, &format!("{path}{query}"), None)?;
         }
         if permanent && let Err(error) = registry.request(Method::DELETE, &format!("{path}?permanent=true"), None) {
             return Err(Failure::unfinished(

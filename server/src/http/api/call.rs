@@ -15,7 +15,7 @@ use serde::Serialize;
 use tokio::sync::{mpsc, oneshot};
 
 use super::advertised::AdvertisedAddresses;
-use super::decoding::Decoders;
+use super::decoding::{CallerSchemas, Decoders};
 use crate::admin::clock::{now, sleep};
 use crate::admin::decoding::RecordDecoder;
 use crate::admin::writer::IdleProducers;
@@ -70,10 +70,14 @@ impl Call {
         self.admin.as_ref().expect("a public endpoint does not use the admin client")
     }
 
-    /// Returns a decoder with the schemas that the caller may read, or `None` if there is no caller.
-    pub(super) fn decoder(&self) -> Option<Arc<dyn RecordDecoder>> {
-        let caller = self.access.logins.caller(self.grant.as_ref()?, &self.peer);
-        Some(self.access.decoders.for_caller(self.access.registry.clone(), caller))
+    /// Returns the schemas that the caller may read.
+    pub(super) fn schemas(&self) -> CallerSchemas {
+        let grant = self.grant.as_ref().expect("a public endpoint does not use schemas");
+        self.access.decoders.schemas_of(self.access.registry.clone(), self.access.logins.caller(grant, &self.peer))
+    }
+
+    pub(super) fn decoder(&self) -> Arc<dyn RecordDecoder> {
+        self.access.decoders.decoder(self.schemas())
     }
 
     /// Returns the parameter `name` of the path.

@@ -1,4 +1,4 @@
-//! The schemas with which the admin API decodes records: those of the built-in registry, or of `--schema-registry-url`.
+//! The schemas of the admin API's records: those of the built-in registry, or of `--schema-registry-url`.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::admin::clock::now;
 use crate::admin::decoding::{RecordDecoder, Reserve};
 use crate::config::ExternalRegistryConfig;
 use crate::registry::client::{RegistryClient, RegistryLogin};
-use crate::registry::decoder::{Decoder, LookupError, SchemaCache, SchemaSource, fetch_schema};
+use crate::registry::decoder::{Decoder, LookupError, SchemaCache, SchemaSource, fetch_latest_id, fetch_schema};
 use crate::registry::workers::Workers;
 use crate::registry::{Registry, ResolvedSchema, SchemaKey};
 
@@ -32,7 +32,7 @@ struct ExternalRegistry {
 }
 
 /// The schemas that one caller may use.
-struct CallerSchemas {
+pub(super) struct CallerSchemas {
     registry: Arc<Registry>,
     caller: Caller,
     external: Option<Arc<ExternalRegistry>>,
@@ -46,12 +46,15 @@ impl Decoders {
         Decoders { memory, external }
     }
 
+    pub(super) fn schemas_of(&self, registry: Arc<Registry>, caller: Caller) -> CallerSchemas {
+        CallerSchemas { registry, caller, external: self.external.clone() }
+    }
+
     /// Returns a decoder, which does nothing until a record names a schema.
-    pub(super) fn for_caller(&self, registry: Arc<Registry>, caller: Caller) -> Arc<dyn RecordDecoder> {
-        let external = self.external.clone();
+    pub(super) fn decoder(&self, schemas: CallerSchemas) -> Arc<dyn RecordDecoder> {
         // The schemas of the built-in registry depend on the ACLs of the caller.
-        let cache = external.as_ref().map_or_else(|| SchemaCache::new(Some(&self.memory)), |it| it.cache.clone());
-        Arc::new(Decoder::new(CallerSchemas { registry, caller, external }, cache))
+        let cache = self.external.as_ref().map_or_else(|| SchemaCache::new(Some(&self.memory)), |it| it.cache.clone());
+        Arc::new(Decoder::new(schemas, cache))
     }
 
     /// Frees the schemas that have expired.
@@ -61,19 +64,34 @@ impl Decoders {
 }
 
 impl ExternalRegistry {
-    fn resolve(&self, key: &SchemaKey, reserve: Reserve<'_>) -> Result<ResolvedSchema, LookupError> {
+    fn look_up<T>(&self, fetch: impl FnOnce(&RegistryClient) -> Result<T, LookupError>) -> Result<T, LookupError> {
         let ExternalRegistryConfig { url, user, password_file, ca } = &self.config;
         let login = RegistryLogin { user: user.as_deref(), password_file: password_file.as_deref(), ca: ca.as_deref() };
         let existing = self.client().clone();
         let client = existing.map_or_else(|| RegistryClient::external(url, login, LOOKUP_TIME).map(Arc::new), Ok);
         let client = client.map_err(LookupError::Unavailable)?;
-        let found = fetch_schema(&client, key, now() + LOOKUP_TIME, reserve);
+        let found = fetch(&client);
         *self.client() = Some(client).filter(|_| !matches!(found, Err(LookupError::Unavailable(_))));
         found
     }
 
     fn client(&self) -> MutexGuard<'_, Option<Arc<RegistryClient>>> {
         self.client.lock().expect("the lock of the registry's client is not poisoned")
+    }
+}
+
+impl CallerSchemas {
+    /// Returns the latest version of `subject`, or `None` if it has none. An external registry does not know the
+    /// caller, who must therefore have been allowed to describe the subject's topic.
+    pub(super) fn latest(&self, subject: &str, reserve: Reserve<'_>) -> Result<Option<ResolvedSchema>, LookupError> {
+        let id = match &self.external {
+            Some(external) => external.look_up(|it| fetch_latest_id(it, subject, now() + LOOKUP_TIME, reserve))?,
+            None => {
+                self.registry.latest_id(&self.caller, subject).map_err(|it| LookupError::Unavailable(it.message))?
+            }
+        };
+        let Some(id) = id else { return Ok(None) };
+        Ok(Some(ResolvedSchema { id, ..self.resolve(&SchemaKey::Id(id), reserve)? }))
     }
 }
 
@@ -84,7 +102,7 @@ impl SchemaSource for CallerSchemas {
 
     fn resolve(&self, key: &SchemaKey, reserve: Reserve<'_>) -> Result<ResolvedSchema, LookupError> {
         match &self.external {
-            Some(external) => external.resolve(key, reserve),
+            Some(external) => external.look_up(|client| fetch_schema(client, key, now() + LOOKUP_TIME, reserve)),
             None => self.registry.resolve(&self.caller, key).map_err(LookupError::Rejected),
         }
     }

@@ -6,7 +6,7 @@ use corelog_broker::stats::summary::Event;
 
 use super::call::Call;
 use super::endpoint::{Effect, Endpoint, NoQuery};
-use super::{cluster, groups, mirrors, operations, records, security, session, topics};
+use super::{cluster, groups, mirrors, operations, records, security, session, topic_schemas, topics};
 use crate::gateway::callers::Workload;
 use crate::http::problem::ApiResult;
 
@@ -88,6 +88,8 @@ pub(super) fn all() -> Vec<Endpoint> {
             .about("Change the replication factor of a topic. Needs Alter on the cluster."),
         E::new(M::GET, "/topics/{topic}/records", records::read).workload(Workload::Scan)
             .about("Read or search records. Needs Read on the topic."),
+        E::new(M::GET, "/topics/{topic}/schemas", topic_schemas::describe).workload(Workload::Schemas)
+            .about("Get the schemas with which new records can be encoded. Needs Describe on the topic."),
         E::new(M::POST, "/topics/{topic}/records", records::produce)
             .about("Produce records. Repeating a request writes its records again. Needs Write on the topic."),
         E::custom::<_, records::RecordEvent>("/topics/{topic}/records/stream", records::stream).workload(Workload::Stream)

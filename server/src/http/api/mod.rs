@@ -22,4 +22,5 @@ mod records;
 mod security;
 pub(crate) mod service;
 mod session;
+mod topic_schemas;
 mod topics;

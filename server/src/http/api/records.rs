@@ -11,6 +11,7 @@ use wire::record::Codec;
 use super::call::Call;
 use super::endpoint::NoQuery;
 use super::paging::{Limit, decode_cursor, encode_cursor};
+use super::topic_schemas::EncodeOptions;
 use crate::admin::offsets::Position;
 use crate::admin::reader::{ReadOptions, RecordReader};
 use crate::admin::records::{Record, RecordFilter, SearchScope};
@@ -18,6 +19,7 @@ use crate::admin::scan::{MAX_PARTITIONS, PageLimits, ScanCursor};
 use crate::admin::writer::RecordWriter;
 use crate::admin::{ErrorKind, values};
 use crate::http::problem::{ApiResult, Problem};
+use crate::registry::decoder::Part;
 
 const MAX_SEARCH_BYTES: usize = 256;
 /// The memory of a compiled search, including the cache of its automaton.
@@ -118,7 +120,7 @@ impl ReadQuery {
                 ),
                 headers: Vec::from_iter(self.header.as_deref().map(Into::into)),
             },
-            decoder: call.decoder().filter(|_| !self.raw),
+            decoder: (!self.raw).then(|| call.decoder()),
         })
     }
 }
@@ -202,6 +204,10 @@ pub(super) fn stream(call: &Call, query: ReadQuery) -> ApiResult<()> {
 #[serde(deny_unknown_fields)]
 pub(super) struct NewRecords {
     records: Vec<Record>,
+    /// If present, each key is JSON text, and is encoded with the subject `TOPIC-key`.
+    key_schema: Option<EncodeOptions>,
+    /// If present, each value is JSON text, and is encoded with the subject `TOPIC-value`.
+    value_schema: Option<EncodeOptions>,
 }
 
 #[derive(Serialize)]
@@ -220,8 +226,13 @@ struct ProducedOffset {
     offset: i64,
 }
 
-pub(super) fn produce(call: &Call, _: NoQuery, body: NewRecords) -> ApiResult<Produced> {
+pub(super) fn produce(call: &Call, _: NoQuery, mut body: NewRecords) -> ApiResult<Produced> {
     let mut writer = RecordWriter::new(call.admin(), call.name("topic"), Codec::None)?;
+    for (part, options) in [(Part::Key, body.key_schema), (Part::Value, body.value_schema)] {
+        if let Some(options) = options {
+            options.encode(call, part, &mut body.records)?;
+        }
+    }
     writer.write_as_idle(&body.records, &call.access.producers).map_err(|error| match writer.acknowledged() {
         // Any other error may have followed an attempt that was stored.
         0 if matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid | ErrorKind::NotFound) => error,

@@ -38,6 +38,7 @@ use crate::gateway::login::{Grant, HttpPeer, LoginError, LoginMethod, Logins, Se
 use crate::gateway::sessions::SessionKey;
 use crate::gateway::verified::VerifiedSecrets;
 use crate::http::body::header_text;
+use crate::http::connections::keep_until_response;
 use crate::http::origin::{check_host, check_origin, is_from_browser};
 use crate::http::problem::{ApiResult, Problem};
 use crate::registry::Registry;
@@ -163,6 +164,7 @@ impl Api {
         let (body, upload) = self.read_body(&head, body, caller.clone(), &[CONTENT_TYPE_JSON], &memory).await?;
         let (admin, permits) = match caller {
             Some(caller) => {
+                keep_until_response(&head);
                 let permit = self.admit(caller, endpoint.workload).await?;
                 let timeout = if endpoint.effect == Effect::Change { CHANGE_TIMEOUT } else { READ_TIMEOUT };
                 (Some(AdminClient::new(permit.connections(), timeout)), (Some(permit), None))

@@ -13,10 +13,12 @@ use credentials::oauth::TokenSource;
 use credentials::properties::Configs;
 use credentials::stores::{Store, StoreConfigs, Stores, read_file, read_text};
 use credentials::target::Target;
+use engine::node::schema_log::RegistryPort;
 use reqwest::Url;
 use rustls::ClientConfig;
 
 use super::RegistryClient;
+use crate::admin::AdminClient;
 use crate::config::DEFAULT_HTTP;
 
 const URL_VARIABLE: &str = "CORELOG_SCHEMA_REGISTRY_URL";
@@ -28,7 +30,7 @@ const PREFIX: &str = "schema.registry.";
 #[command(next_help_heading = "Schema registry")]
 pub(crate) struct RegistryFlags {
     /// URL of the schema registry. Also read from CORELOG_SCHEMA_REGISTRY_URL, or from schema.registry.url in
-    /// --command-config [default: the built-in registry, at port 9644 of the bootstrap broker's host]
+    /// --command-config [default: the built-in registry of the bootstrap broker]
     #[arg(long, global = true, value_name = "URL")]
     pub schema_registry_url: Option<String>,
     /// User name for the registry. The default is basic.auth.user.info in --command-config, or on a bootstrap broker's
@@ -78,16 +80,31 @@ pub(super) struct RegistryTarget {
 }
 
 impl RegistryFlags {
-    /// Creates the client of a command that uses `cluster`. `timeout` limits each request.
-    pub(crate) fn connect(&self, cluster: &Target, timeout: Duration) -> Result<RegistryClient, String> {
+    /// Returns the URL that the user has named, if any.
+    pub(crate) fn url(&self, cluster: &Target) -> Option<String> {
         let from_environment = std::env::var(URL_VARIABLE).ok().filter(|url| !url.is_empty());
-        let url = self.schema_registry_url.clone().or(from_environment);
+        let configs = &cluster.configs;
+        let in_file = || configs.text("schema.registry.url").map(str::to_owned);
+        self.schema_registry_url.clone().or(from_environment).or_else(in_file)
+    }
+
+    /// Creates the client of a command that uses `cluster`, with the timeout of `admin`. Without a URL, the broker
+    /// names the port. It cannot name another host, because the registry gets the Kafka credentials.
+    pub(crate) fn connect(&self, cluster: &Target, admin: &AdminClient) -> Result<RegistryClient, String> {
+        let url = self.url(cluster);
+        let location = if url.is_none() { admin.locate_registry()? } else { None };
+        let not_served = "The broker serves no schema registry. Start it with --schema-registry, or with --http and \
+                          the console, or pass --schema-registry-url";
+        let port = location.map(|it| it.port.ok_or(not_served)).transpose()?;
         let login = RegistryLogin {
             user: self.schema_registry_user.as_deref(),
             password_file: self.schema_registry_password_file.as_deref(),
             ca: self.schema_registry_ca.as_deref(),
         };
-        RegistryClient::new(RegistryTarget::for_cluster(url.as_deref(), login, cluster)?, timeout)
+        let target = RegistryTarget::for_cluster(url.as_deref(), login, cluster, port)?;
+        let client = RegistryClient::new(target, admin.timeout())?;
+        client.check_cluster(admin)?;
+        Ok(client)
     }
 }
 
@@ -102,11 +119,16 @@ impl RegistryClient {
 }
 
 impl RegistryTarget {
-    fn for_cluster(url: Option<&str>, given: RegistryLogin<'_>, cluster: &Target) -> Result<RegistryTarget, String> {
+    fn for_cluster(
+        url: Option<&str>,
+        given: RegistryLogin<'_>,
+        cluster: &Target,
+        port: Option<RegistryPort>,
+    ) -> Result<RegistryTarget, String> {
         let configs = &cluster.configs;
         let url_in_file = configs.text("schema.registry.url");
         let url = url.or(url_in_file);
-        let defaults = default_urls(cluster);
+        let defaults = default_urls(cluster, port);
         let (urls, in_url) = parse_urls(url.unwrap_or(&defaults))?;
         let brokers = parse_urls(&defaults).map(|(urls, _)| urls).unwrap_or_default();
         let is_on_broker = urls.iter().all(|url| brokers.iter().any(|broker| host(broker) == host(url)));
@@ -180,12 +202,15 @@ impl Login {
 }
 
 /// Returns the URL of the built-in registry on each bootstrap broker, separated by commas.
-fn default_urls(cluster: &Target) -> String {
-    let scheme = if cluster.credentials.tls.is_some() { "https" } else { "http" };
-    let port = DEFAULT_HTTP.rsplit(':').next().unwrap_or_default();
+fn default_urls(cluster: &Target, port: Option<RegistryPort>) -> String {
+    let has_tls = cluster.credentials.tls.is_some() || port.is_some_and(|it| it.needs_tls);
+    let scheme = if has_tls { "https" } else { "http" };
+    let path = if port.is_some_and(|it| it.is_own) { "" } else { "/registry" };
+    let default_port = DEFAULT_HTTP.rsplit(':').next().unwrap_or_default();
+    let port = port.map_or(default_port.to_owned(), |it| it.number.to_string());
     let url = |address: &String| {
         let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
-        format!("{scheme}://{host}:{port}/registry")
+        format!("{scheme}://{host}:{port}{path}")
     };
     let mut urls: Vec<String> = cluster.bootstrap.iter().map(url).collect();
     urls.dedup();
@@ -268,7 +293,8 @@ mod tests {
         let configs = credentials::properties::parse_text(file).expect("the file is valid");
         let credentials = Credentials::from_configs(&configs).expect("the settings are valid");
         let cluster = Target { bootstrap: vec![bootstrap.to_owned()], credentials, configs, context: None };
-        let target = RegistryTarget::for_cluster(url, RegistryLogin::default(), &cluster).expect("the URL is valid");
+        let target =
+            RegistryTarget::for_cluster(url, RegistryLogin::default(), &cluster, None).expect("the URL is valid");
         match target.login {
             Login::Basic { user, .. } => format!("{} {user}", target.urls[0]),
             _ => target.urls[0].to_string(),

@@ -72,6 +72,26 @@ pub(crate) fn fetch_version(
     Fetch::new(client, deadline, &|_| Ok(())).resolve(&format!("/subjects/{}/versions/{version}", escape(subject)))
 }
 
+/// Returns the id of the latest version of a subject, or `None` if it has none.
+pub(crate) fn fetch_latest_id(
+    client: &RegistryClient,
+    subject: &str,
+    deadline: Instant,
+    reserve: Reserve<'_>,
+) -> Result<Option<i32>, LookupError> {
+    #[derive(Deserialize)]
+    struct Latest {
+        id: i32,
+    }
+    let reserve = |bytes: usize| Ok(reserve(bytes * RESPONSE_FACTOR)?);
+    let limits = Limits { deadline, max_bytes: MAX_RESPONSE_BYTES, reserve: &reserve };
+    match client.get::<Latest>(&format!("/subjects/{}/versions/latest", escape(subject)), limits) {
+        Ok(latest) => Ok(Some(latest.id)),
+        Err(error) if matches!(error.code, Some(40401 | 40402)) => Ok(None),
+        Err(error) => Err(classify(error)),
+    }
+}
+
 impl<'a> Fetch<'a> {
     fn new(client: &'a RegistryClient, deadline: Instant, reserve: Reserve<'a>) -> Fetch<'a> {
         Fetch { client, deadline, reserve, names: BTreeSet::new(), references: Vec::new(), bytes: 0 }

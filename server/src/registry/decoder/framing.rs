@@ -12,9 +12,26 @@ const GUID_MAGIC: u8 = 1;
 
 /// The two parts of a record that can have a schema.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Part {
+pub(crate) enum Part {
     Key,
     Value,
+}
+
+impl Part {
+    pub(crate) fn name(self) -> &'static str {
+        if self == Part::Key { "key" } else { "value" }
+    }
+
+    /// Returns the subject that serializers use by default.
+    pub(crate) fn subject(self, topic: &str) -> String {
+        format!("{topic}-{}", self.name())
+    }
+
+    /// Returns true if this part of `record` has bytes that name no schema.
+    pub(crate) fn is_plain_in(self, record: &Record) -> bool {
+        let data = if self == Part::Key { &record.key } else { &record.value };
+        data.is_some() && Framed::of(record, self).is_none()
+    }
 }
 
 /// A key or a value that names a schema.

@@ -7,6 +7,7 @@
 //! Invariant: the memory limit of each live worker is charged to the HTTP memory.
 
 use std::collections::VecDeque;
+use std::io;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
@@ -26,6 +27,8 @@ const MIN_WORKER_BYTES: usize = 4 << 20;
 const PROCESS_BYTES: usize = 12 << 20;
 /// The limit of a command's worker.
 const COMMAND_WORKER_BYTES: usize = 512 << 20;
+/// How long a command repeats a job whose worker gets too little CPU time. No client waits for a command.
+const COMMAND_PATIENCE: Duration = Duration::from_mins(2);
 /// The memory of a reply as a multiple of its size: the bytes, and the parsed form.
 const REPLY_FACTOR: usize = 2;
 /// The CPU time that a job may use before it must give way to a waiting job.
@@ -96,11 +99,20 @@ impl Pool {
         replies: &mut Vec<Reply>,
     ) -> Result<(), WorkerError> {
         let deadline = now() + max_wait;
+        let is_patient = || self.memory.is_none() && now() < deadline + COMMAND_PATIENCE;
         let mut lease = self.lease(false, deadline)?;
         loop {
             replies.clear();
             let is_reused = lease.worker.process.is_some();
-            let mut process = lease.worker.process.take().map_or_else(|| self.start(), Ok)?;
+            let mut process = match lease.worker.process.take().map_or_else(|| self.start(), Ok) {
+                Ok(process) => process,
+                Err(error) if error.kind() == io::ErrorKind::TimedOut && is_patient() => continue,
+                Err(error) => {
+                    return Err(WorkerError::Unavailable(format!(
+                        "Cannot start a worker process for schemas: {error}"
+                    )));
+                }
+            };
             let failure = match self.exchange(&mut process, job, lease.is_slow, replies) {
                 Ok(()) => {
                     lease.worker.process = Some(process);
@@ -116,6 +128,7 @@ impl Pool {
                 _ if has_values => return Ok(()),
                 // Earlier jobs may have held the memory, and the signal may have come while the worker was idle.
                 Failure::OutOfMemory | Failure::Killed if is_reused => {}
+                Failure::Starved if is_patient() => {}
                 Failure::Preempted => {
                     drop(lease);
                     lease = self.lease(true, deadline)?;
@@ -147,11 +160,10 @@ impl Pool {
         process.run(job, &must_yield, &mut admit, replies)
     }
 
-    fn start(self: &Arc<Self>) -> Result<Process, WorkerError> {
+    fn start(self: &Arc<Self>) -> io::Result<Process> {
         let pool = Arc::downgrade(self);
         let on_tick = move || pool.upgrade().into_iter().for_each(|pool| pool.end_idle_workers());
         Process::start(self.worker_bytes, on_tick)
-            .map_err(|error| WorkerError::Unavailable(format!("Cannot start a worker process for schemas: {error}")))
     }
 
     fn describe(&self, failure: Failure) -> WorkerError {

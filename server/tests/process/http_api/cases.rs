@@ -102,6 +102,7 @@ fn list(operation: u64) -> Vec<Case> {
         read("topics/secret-topic/partitions", Denied, "\"isr\""),
         read("topics/secret-topic/configs", Denied, "retention.ms"),
         read("topics/secret-topic/groups", Denied, "\"items\""),
+        read("topics/secret-topic/schemas", Denied, "\"value\""),
         read("topics/secret-topic/records", Denied, "secret-record"),
         read("topics/secret-topic/records?newest=true", Denied, "secret-record"),
         read("topics/secret-topic/records/stream?from=earliest", Denied, "secret-record"),

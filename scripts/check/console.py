@@ -5,6 +5,7 @@ import base64
 import contextlib
 import json
 import os
+import pty
 import re
 import shutil
 import subprocess
@@ -13,7 +14,13 @@ import tempfile
 import time
 from pathlib import Path
 
-from confluent_kafka import Consumer, Producer
+from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka.schema_registry import Schema, SchemaRegistryClient
+from confluent_kafka.schema_registry.avro import AvroDeserializer
+from confluent_kafka.schema_registry.json_schema import JSONDeserializer
+from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer
+from confluent_kafka.serialization import MessageField, SerializationContext
+from google.protobuf import descriptor_pb2, json_format, message_factory
 from playwright.sync_api import expect
 from web_lab import (
     AUTHORIZER,
@@ -467,6 +474,7 @@ def keyboard_only(ui):
     expect(ui.dialog.get_by_label("Key")).to_be_focused()
     keyboard.press("Tab")
     keyboard.type("no mouse")
+    expect(ui.button("Produce")).to_be_enabled()
     activate(ui.button("Produce"))
     expect(ui.dialog).to_be_hidden()
     activate(ui.main.get_by_role("button", name="Show the record at offset 0"))
@@ -836,14 +844,84 @@ def hostile_subject(ui):
     ui.view_in_both_themes("schemas")
 
 
+def order_class():
+    """Returns the class that protoc would generate for the message Order."""
+    file = descriptor_pb2.FileDescriptorProto(name="order.proto", syntax="proto3")
+    order = file.message_type.add(name="Order")
+    order.field.add(name="id", number=1, type="TYPE_INT32")
+    order.field.add(name="customer", number=2, type="TYPE_STRING")
+    return message_factory.GetMessages([file])["Order"]
+
+
+def consume_in_terminal(topic):
+    reader, terminal = pty.openpty()
+    command = [BROKER, "topic", "consume", topic, "-b", CLIENT["bootstrap.servers"]]
+    with open(reader, "rb", buffering=0) as screen, open(terminal, "wb") as output:
+        subprocess.run(command, stdout=output, stderr=output, check=True, timeout=TIMEOUT_S)
+        return screen.readline()
+
+
+def produce_with_schemas(ui):
+    """Confluent's deserializers read the record of the dialog, and that of its equivalent command."""
+    registry = SchemaRegistryClient({"url": f"{ui.api.origin}/registry"})
+    proto = 'syntax = "proto3"; message Other {} message Order { int32 id = 1; string customer = 2; }'
+    json_schema = json.dumps({"type": "object", "properties": {"id": {"type": "integer"}}})
+    read_avro = AvroDeserializer(registry)
+    read_protobuf = ProtobufDeserializer(order_class(), schema_registry_client=registry)
+    order = {"id": 7, "customer": "from the console"}
+    consumer = Consumer({**CLIENT, "group.id": "deserializers", "enable.auto.commit": False})
+    for topic, schema, field, read in (
+        ("avro", order_schema(), "Order.id", read_avro),
+        ("protobuf", proto, "Order.id", lambda *args: json_format.MessageToDict(read_protobuf(*args))),
+        ("json", json_schema, "field /id", JSONDeserializer(None, schema_registry_client=registry)),
+    ):
+        ui.api.call("POST", "/topics", {"name": topic, "partitions": 1})
+        registry.register_schema(f"{topic}-key", Schema('"long"', "AVRO"))
+        registry.register_schema(f"{topic}-value", Schema(schema, topic.upper()))
+        ui.go_to("Topics", topic, "Records")
+        ui.start("Produce")
+        ui.fill({"Key": "5", "Value": json.dumps({**order, "id": "seven"})})
+        if topic == "protobuf":
+            ui.fill({"Value message": "Order"})
+        with ui.failing_request(400, f"/topics/{topic}/records"):
+            ui.button("Produce").click()
+        expect(ui.dialog.get_by_role("alert")).to_contain_text(field)
+        ui.screenshot(f"produce-{topic}")
+        ui.fill({"Value": json.dumps(order, indent=2)})
+        ui.run_command(dry_run=False)
+        ui.finish("Produce")
+        consumer.assign([TopicPartition(topic, 0, 0)])
+        for _ in range(2):
+            record = consumer.poll(TIMEOUT_S)
+            assert read_avro(record.key(), SerializationContext(topic, MessageField.KEY)) == 5
+            assert read(record.value(), SerializationContext(topic, MessageField.VALUE)) == order
+        assert json.loads(consume_in_terminal(topic)) == order
+    consumer.close()
+    ui.start("Produce")
+    ui.select("Value format", "Text")
+    expect(ui.dialog).to_contain_text("may fail on a value without the schema")
+    ui.screenshot("produce-plain")
+    ui.finish("Cancel")
+
+
+def show_integers(ui):
+    ui.api.call("POST", "/topics", {"name": "counts", "partitions": 1})
+    produce("counts", [{"key": it.to_bytes(4, "big"), "value": it.to_bytes(8, "big")} for it in (255, 256)])
+    ui.go_to("Topics", "counts", "Records")
+    expect(ui.column("Records", "Key")).to_have_text(["int32 256", "int32 255"])
+    expect(ui.column("Records", "Value")).to_have_text(["int64 256", "int64 255"])
+    ui.screenshot("integers")
+
+
 def check_schemas(browser, options):
     with WebBroker(*SMALL_BROKER) as broker:
-        environment = {
-            "CORELOG_BOOTSTRAP": CLIENT["bootstrap.servers"],
-            "CORELOG_SCHEMA_REGISTRY_URL": f"{broker.api.origin}/registry",
-        }
-        Console(browser, broker.api, options, environment).run(
-            register_schemas, compare_versions, find_decoded_record, hostile_subject
+        Console(browser, broker.api, options, {"CORELOG_BOOTSTRAP": CLIENT["bootstrap.servers"]}).run(
+            register_schemas,
+            compare_versions,
+            find_decoded_record,
+            hostile_subject,
+            produce_with_schemas,
+            show_integers,
         )
         broker.check_alive()
 

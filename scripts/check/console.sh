@@ -13,6 +13,7 @@ ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 source "$ROOT/scripts/lib/steps.sh"
 install_missing python3:python3-venv chromium:chromium openssl:openssl
 source "$ROOT/scripts/lib/web-tools.sh"
+source "$ROOT/scripts/lib/python-serializers.sh"
 source "$ROOT/scripts/lib/binaries.sh"
 use_binary BROKER corelog release
 export CLUSTER_PORT=${CLUSTER_PORT:-27200}

@@ -17,9 +17,6 @@ source "$ROOT/scripts/lib/python-client.sh"
 source "$ROOT/scripts/lib/binaries.sh"
 use_binary BROKER corelog release
 
-# The packages that confluent-kafka's serializers import.
-PYTHON_PACKAGES=(attrs==26.1.0 authlib==1.10.0 cachetools==8.0.5 certifi==2026.10.19.post1 fastavro==1.15.0
-  googleapis-common-protos==1.76.0 httpx2==2.18.4 jsonschema==4.26.0 protobuf==7.37.1)
 NODE_CLIENT=@confluentinc/schemaregistry@1.10.1
 # The packages that its serializers import. Its other dependencies are large SDKs of key management services.
 NODE_PACKAGES=(@bufbuild/protobuf@2.17.0 @criteria/json-schema@0.10.0 @criteria/json-schema-validation@0.10.0
@@ -27,15 +24,10 @@ NODE_PACKAGES=(@bufbuild/protobuf@2.17.0 @criteria/json-schema@0.10.0 @criteria/
   json-stringify-deterministic@1.0.16 lru-cache@10.4.3 simple-oauth2@5.1.0 uuid@11.1.1 validator@13.15.35)
 
 digest() { sha256sum | cut -c1-16; }
-PYTHON_STAMP=$VENV/serializers-$(digest <<<"${PYTHON_PACKAGES[*]}")
 NODE_DIR=$CACHE/node-serializers-$(digest <<<"$NODE_CLIENT ${NODE_PACKAGES[*]}")
 FRANZ=$CACHE/franz-registry-$(cat "$HERE/franz/"* | digest)
 
-install_python() {
-  [ ! -f "$PYTHON_STAMP" ] || return 0
-  "$VENV/bin/pip" install --quiet --disable-pip-version-check "${PYTHON_PACKAGES[@]}"
-  touch "$PYTHON_STAMP"
-}
+install_python() { source "$ROOT/scripts/lib/python-serializers.sh"; }
 install_node() {
   [ ! -f "$NODE_DIR/.complete" ] || return 0
   local client=$NODE_DIR/node_modules/${NODE_CLIENT%@*}

@@ -11,7 +11,7 @@ import { path, request } from '../lib/api.js';
 import * as commands from '../lib/commands.js';
 import * as format from '../lib/format.js';
 import { indentJson, isJsonDocument } from '../lib/json.js';
-import { asBinary, hexDump, hexPreview, isBinary, toBytes } from '../lib/record-data.js';
+import { asBinary, asInteger, hexDump, hexPreview, isBinary, looksBinary, toBytes } from '../lib/record-data.js';
 import { formatName } from '../lib/registry.js';
 import { useResource } from '../lib/resource.js';
 import { links } from '../lib/router.js';
@@ -19,10 +19,20 @@ import { html, useMemo, useState } from '../lib/ui.js';
 
 const FIRST_SHOWN_LENGTH = 16_000;
 const MAX_SHOWN_HEADERS = 100;
-const VALUE_FORMATS = [['text', 'Text'], ['base64', 'Base64'], ['null', 'Null (tombstone)']];
+const PLAIN_FORMATS = [['text', 'Text'], ['base64', 'Base64']];
 
 const schemaName = ({ schema_id, schema_guid }) =>
   (schema_id === undefined && schema_guid ? `Schema ${schema_guid}` : `Schema id ${schema_id ?? format.UNKNOWN}`);
+
+/** The bytes do not tell their type, so a number also has them as its tooltip. */
+function BinaryPreview({ data, mayBeNumber = true }) {
+  const start = asBinary(isBinary(data) ? data : data.slice(0, 100));
+  const hex = hexPreview(start);
+  const integer = mayBeNumber ? asInteger(start) : undefined;
+  return html`
+    <span class="tag">${integer?.type ?? 'hex'}</span>
+    ${' '}<span class="mono" title=${integer && `The bytes ${hex}, read as an integer`}>${integer?.text ?? hex}</span>`;
+}
 
 /** The start of a key, a value or a part of a header, on one line. */
 export function DataPreview({ data, decoded, max = 200 }) {
@@ -33,12 +43,13 @@ export function DataPreview({ data, decoded, max = 200 }) {
   }
   if (decoded) {
     const reason = format.visible(decoded.error.slice(0, 1_000));
-    const start = asBinary(isBinary(data) ? data : data.slice(0, max));
-    return html`<span class="tag warning" title=${reason}>not decoded</span> <${DataPreview} data=${start} />`;
+    return html`
+      <span class="tag warning" title=${reason}>not decoded</span>
+      ${' '}<${BinaryPreview} data=${data} mayBeNumber=${!decoded.format} />`;
   }
   if (data === null) return html`<span class="tag">null</span>`;
   if (data === '') return html`<span class="tag">empty</span>`;
-  if (isBinary(data)) return html`<span class="tag">hex</span> <span class="mono">${hexPreview(data)}</span>`;
+  if (looksBinary(data)) return html`<${BinaryPreview} data=${data} />`;
   return html`<span class="mono"><${Text} value=${data} max=${max} /></span>`;
 }
 
@@ -60,10 +71,10 @@ function SchemaOf({ decoded, subject }) {
 function DataViewer({ label, data, decoded, subject }) {
   const json = decoded?.json;
   const bytes = useMemo(() => toBytes(data), [data]);
-  const raw = useMemo(() => (decoded ? asBinary(data) : data), [data]);
+  const raw = useMemo(() => (decoded || looksBinary(data) ? asBinary(data) : data), [data]);
   const views = useMemo(() => {
     if (decoded) return [...(json === undefined ? [] : ['Decoded']), 'Hex', 'Text', 'Base64'];
-    if (isBinary(data)) return ['Hex', 'Text', 'Base64'];
+    if (looksBinary(data)) return ['Hex', 'Text', 'Base64'];
     return isJsonDocument(data) ? ['JSON', 'Text', 'Hex'] : ['Text', 'Hex'];
   }, [data]);
   const [view, setView] = useState(views[0]);
@@ -130,8 +141,9 @@ export const RecordDialog = ({ topic, record, onProduced }) => html`
   <//>`;
 
 /** Returns the message about the outcome. */
-async function produce(topic, record, onProduced) {
-  const { offsets } = await request('POST', path`/topics/${topic}/records`, { body: { records: [record] } });
+async function produce(topic, record, onProduced, encodings) {
+  const body = { records: [record], ...encodings };
+  const { offsets } = await request('POST', path`/topics/${topic}/records`, { body });
   onProduced();
   return `Wrote the record to partition ${offsets[0].partition} at offset ${offsets[0].offset}.`;
 }
@@ -154,27 +166,62 @@ function ResendDialog({ topic, record: { partition, key, value, headers, ...rest
     <//>`;
 }
 
+/** The key or the value of a new record. Its format is the topic's `schema`, unless the user chooses another. */
+function useNewData(name, schema) {
+  const [{ text, chosen, message }, field] = useForm({ text: '', chosen: '', message: '' });
+  const form = chosen || (schema ? 'schema' : 'text');
+  const isNull = form === 'null' || (name === 'key' && text === '');
+  const data = form === 'base64' ? { base64: text.replace(/\s/g, '') } : text;
+  const encoding = form === 'schema' && !isNull ? { message: message || undefined } : undefined;
+  const flags = encoding && { [`${name}-schema`]: schema.subject, [`${name}-message`]: encoding.message };
+  return { name, schema, field, form, data: isNull ? null : data, encoding, flags };
+}
+
+function DataFormat({ of: { name, schema, field, form, data }, more = [] }) {
+  const label = format.capitalize(name);
+  const encoded = schema ? [['schema', `${formatName(schema.format)} (${schema.subject})`]] : [];
+  return html`
+    <div class="field-row">
+      <${Select} label=${`${label} format`} options=${[...encoded, ...PLAIN_FORMATS, ...more]} ...${field('chosen')}
+        value=${form} />
+      ${form === 'schema' && schema.format === 'PROTOBUF' && html`
+        <${Input} label=${`${label} message`} class="mono" placeholder="The first" ...${field('message')} />`}
+    </div>
+    ${schema && form !== 'schema' && data !== null && html`
+      <${Notice} tone="warning">Consumers may fail on a ${name} without the schema of ${schema.subject}.<//>`}`;
+}
+
 export function ProduceDialog({ topic, onProduced }) {
-  const [values, field] = useForm({ key: '', value: '', valueFormat: 'text', partition: '', headers: [] });
-  const isTombstone = values.valueFormat === 'null';
+  const { data: schemas, error } = useResource(path`/topics/${topic}/schemas`);
+  const key = useNewData('key', schemas?.key);
+  const value = useNewData('value', schemas?.value);
+  const [values, field] = useForm({ partition: '', headers: [] });
+  const isTombstone = value.data === null;
   const record = {
     partition: optionalNumber(values.partition),
-    key: values.key || null,
-    value: { text: values.value, base64: { base64: values.value.replace(/\s/g, '') }, null: null }[values.valueFormat],
-    headers: namedPairs(values.headers).map(([key, value]) => ({ key, value })),
+    key: key.data,
+    value: value.data,
+    headers: namedPairs(values.headers).map(([name, text]) => ({ key: name, value: text })),
   };
-  const apply = () => produce(topic, record, onProduced);
+  const apply = () => produce(topic, record, onProduced, { key_schema: key.encoding, value_schema: value.encoding });
   // The field limits the partition, but the command is also shown for a value that the field rejects.
   const shown = Number.isSafeInteger(record.partition) ? record : { ...record, partition: undefined };
   return html`
-    <${ActionDialog} title="Produce a record" action="Produce" command=${commands.produce(topic, shown)} apply=${apply}>
-      <${Input} label="Key" class="mono" placeholder="None" ...${field('key')} />
-      <${Input} label="Value" tag="textarea" class="mono" rows="5" disabled=${isTombstone} ...${field('value')} />
-      <div class="field-row">
-        <${Select} label="Format" options=${VALUE_FORMATS} ...${field('valueFormat')} />
-        <${Input} label="Partition" type="number" min="0" max=${2 ** 31 - 1} placeholder="Automatic"
-          ...${field('partition')} />
-      </div>
+    <${ActionDialog} title="Produce a record" action="Produce" isReady=${Boolean(schemas || error)} apply=${apply}
+      command=${commands.produce(topic, shown, { ...key.flags, ...value.flags })}>
+      ${error && html`
+        <${Notice} tone="warning">
+          <strong>It is unknown whether this topic has a schema.</strong> <${Message} value=${error.message} />
+        <//>`}
+      <${Input} label="Key" class="mono" placeholder=${key.form === 'schema' ? 'None, or JSON' : 'None'}
+        ...${key.field('text')} />
+      ${key.schema && html`<${DataFormat} of=${key} />`}
+      <${Input} label="Value" tag="textarea" class="mono" rows="5" disabled=${isTombstone}
+        placeholder=${value.encoding ? 'JSON, which is encoded with the latest schema' : ''}
+        ...${value.field('text')} />
+      <${DataFormat} of=${value} more=${[['null', 'Null (tombstone)']]} />
+      <${Input} label="Partition" type="number" min="0" max=${2 ** 31 - 1} placeholder="Automatic"
+        ...${field('partition')} />
       <${Pairs} noun="Header" ...${field('headers')} />
       ${isTombstone && html`<${TombstoneNotice} />`}
     <//>`;

@@ -75,14 +75,14 @@ export function consume(topic, query, { follow, newestCount, decode }) {
   });
 }
 
-export function produce(topic, record) {
+export function produce(topic, record, schemaFlags = {}) {
   const { partition, key, value, headers } = record;
   const isLine = (data) => typeof data === 'string' && data !== '' && data.search(HIDDEN_CHARACTERS) < 0;
   const fitsFlags = isLine(value) && (key === null || isLine(key))
     && headers.every((header) => isLine(header.key) && isLine(header.value) && !header.key.includes('='));
   const header = headers.map((it) => `${it.key}=${it.value}`);
   const [input, flags] = fitsFlags ? [value, { key, header, partition }] : [toJson(record), { format: 'json' }];
-  return `printf '%s\\n' ${quote(input)} | ${line('topic produce', [topic], flags)}`;
+  return `printf '%s\\n' ${quote(input)} | ${line('topic produce', [topic], { ...flags, ...schemaFlags })}`;
 }
 
 const SCHEMA_FILES = { AVRO: 'schema.avsc', PROTOBUF: 'schema.proto', JSON: 'schema.json' };

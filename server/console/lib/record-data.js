@@ -16,6 +16,16 @@ export const toBytes = (data) =>
 export const asBinary = (data) =>
   (isBinary(data) ? data : { base64: btoa(Array.from(toBytes(data), (byte) => String.fromCharCode(byte)).join('')) });
 
+/** Returns true for bytes that are not text, even if they happen to be UTF-8, as half of all small integers are. */
+export const looksBinary = (data) => isBinary(data) || [...data.slice(0, 64)].some((char) => char < '\x07');
+
+/** Reads binary data of 4 or 8 bytes as Kafka's serializers write integers. Returns undefined for other sizes. */
+export function asInteger({ base64 }) {
+  const view = new DataView(toBytes({ base64: base64.slice(0, 16) }).buffer);
+  if (view.byteLength === 4) return { type: 'int32', text: String(view.getInt32(0)) };
+  return view.byteLength === 8 ? { type: 'int64', text: String(view.getBigInt64(0)) } : undefined;
+}
+
 const hex = (bytes) => Array.from(bytes, (byte) => byte.toString(16).padStart(2, '0')).join(' ');
 
 /** Returns the first bytes of binary data in hexadecimal. */

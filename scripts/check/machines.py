@@ -1,0 +1,323 @@
+"""Implements machines.sh. Each case runs in its own network, mount and process namespaces."""
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+import uuid
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+sys.path.append(str(ROOT / "scripts/lib"))
+from brokers import TIMEOUT_S, Broker, Cluster, Failure, controller_list, exit_on_sigterm, wait_until
+from namespaces import CLIENTS, WITH_PARENT, Network, address
+from slow_disk import SlowDisk
+
+BROKER = os.environ["BROKER"]
+LOADGEN = os.environ["LOADGEN"]
+BROKER_CPU, LOAD_CPU = sorted(os.sched_getaffinity(0))[:2]
+NODES = (1, 2, 3)
+SMALL_NODE = {"CORELOG_CORES": str(BROKER_CPU), "CORELOG_MEMORY": "256MiB", "CORELOG_JOURNAL": "64MiB"}
+INTERFERENCE = ("other_programs", "stolen_time", "cpu_quota", "slow_replica")
+CLOSED_LOOP = "--rate 0 --warmup 1s --duration 4s --max-bytes 0 -s subscriptionsPerTopic=0"
+# The broker compresses every batch again, so its CPU is the limit.
+COSTLY = f"{CLOSED_LOOP} -s payload=zeros -s compression=lz4 --topic-config compression.type=gzip"
+REPLICATED = f"{CLOSED_LOOP} -s batchSize=8KiB -s maxInFlight=2"
+
+
+def overwrite(path, text):
+    """Replaces a bind-mounted file in one write, so that no reader finds it empty."""
+    with open(path, "r+b", buffering=0) as file:
+        file.write(text.encode().ljust(os.path.getsize(path), b"\n"))
+
+
+def with_mount(file, target):
+    """Returns the words that run a command with `file` in place of `target`."""
+    return ["unshare", "--mount", "sh", "-c", f'mount --bind {file} {target} && exec "$@"', "sh"]
+
+
+class Lab(Cluster):
+    """Machines with the names host1, host2 and so on. Works in the current directory."""
+
+    def __init__(self, cleanup):
+        super().__init__(BROKER, command_log="commands.log")
+        self.cleanup = cleanup
+        self.network = Network((), cleanup)
+        self.ips = {}
+        Path("data").mkdir()
+        Path("hosts").touch()
+        subprocess.run(["mount", "-t", "tmpfs", "-o", "size=4G,mode=700", "data", "data"], check=True)
+        subprocess.run(["mount", "--bind", "hosts", "/etc/hosts"], check=True)
+
+    def publish_names(self):
+        overwrite("hosts", "127.0.0.1 localhost\n" + "".join(f"{ip} host{it}\n" for it, ip in self.ips.items()))
+
+    def add_machines(self, hosts):
+        for host in hosts:
+            self.network.add(host, self.cleanup)
+            self.ips[host] = address(host)
+        self.publish_names()
+
+    def remove_address(self, host):
+        self.network.run(host, f"ip address delete {self.ips.pop(host)}/24 dev lan")
+        self.publish_names()
+
+    def start_at_new_address(self, node):
+        self.ips[node] = address(node + 10)
+        self.network.run(node, f"ip address add {self.ips[node]}/24 dev lan")
+        self.publish_names()
+        self.start(node).wait_until_started()
+
+    def broker(self, node, flags, prefix=()):
+        command = [*self.network.prefix(node), *prefix, BROKER, "--insecure", *flags.split()]
+        command += ["--set", "group.initial.rebalance.delay.ms=0", "--set", "offsets.topic.num.partitions=3"]
+        return Broker(command, f"node-{node}.log", env=os.environ | SMALL_NODE)
+
+    def launch(self, nodes, prefix=(), last_disk="data"):
+        self.add_machines(nodes)
+        self.cleanup.callback(self.kill_all)
+        for node in nodes:
+            self.addresses[node] = f"host{node}:9092"
+            flags = f"--node-id {node} --listen host{node}:9092 --advertise host{node}:9092"
+            flags += f" --data-dir {last_disk if node == nodes[-1] else 'data'}/{node}"
+            if len(nodes) > 1:
+                flags += " --controllers " + controller_list({it: f"host{it}:9093" for it in nodes})
+            self.start(node, self.broker(node, flags, prefix))
+        self.wait_until_healthy()
+
+    def launch_alone(self, prefix=()):
+        """Starts one broker with its own boot id, so that loadgen takes it for a broker on another kernel."""
+        Path("boot_id").write_text(str(uuid.uuid4()))
+        self.launch([1], [*with_mount("boot_id", "/proc/sys/kernel/random/boot_id"), *prefix])
+
+    def wait_until_healthy(self):
+        for broker in self.nodes.values():
+            broker.wait_until_started()
+        wait_until("a healthy cluster", lambda: self.run("cluster health"), interval_s=1, ignoring=Failure)
+
+    def spawn(self, name, command):
+        return self.cleanup.enter_context(Broker(command, f"{name}.log"))
+
+    def occupy_broker_cpu(self):
+        return self.spawn("busy", ["taskset", "-c", BROKER_CPU, "sh", "-c", "while :; do :; done"])
+
+    def load(self, options):
+        words = f"run -b host1:9092 --cores {LOAD_CPU} --json report.json --html report.html {options}"
+        return self.spawn("loadgen", [LOADGEN, *words.split()])
+
+    def verdict(self, options):
+        limit = result_of(self.load(options), 0)["limit"]
+        print(f"  {limit['resource']}: {limit['evidence']}")
+        return limit
+
+    def expect(self, resource, broker, options):
+        limit = self.verdict(options)
+        assert limit["resource"] == resource and f"broker {broker}" in limit["evidence"].lower()
+
+
+def result_of(load, status):
+    assert load.process.wait(TIMEOUT_S) == status, load.printed()[-2000:]
+    return json.loads(Path("report.json").read_text())
+
+
+def wait_for_progress(load):
+    """Waits for three more seconds in which loadgen had acknowledgements and no backlog."""
+    seconds = lambda: len(re.findall(r" [1-9]\d* records/s.* in flight \d+$", load.printed(), re.MULTILINE))
+    seen = seconds()
+    load.wait_until("progress of loadgen", lambda: seconds() >= seen + 3, interval_s=0.5)
+
+
+def longest_gap_s(result):
+    return max((gap["to_s"] - gap["from_s"] for gap in result["gaps"]), default=0)
+
+
+def finish_unharmed(lab, load):
+    load.process.send_signal(signal.SIGINT)
+    result = result_of(load, 130)
+    assert result["ok"] and result["consumed"]["records"] == result["records"], load.printed()[-2000:]
+    assert all(set(it["busy_percent"][-3:]) != {None} for it in result["cluster"]["cores"]), "the heat map ends early"
+    wait_until("the deletion of the topic", lambda: "loadgen-" not in lab.run("topic list"), 20, 1)
+    print(f"  loadgen verified {result['records']} records, with a longest gap of {longest_gap_s(result):.1f} s")
+
+
+def new_addresses(lab):
+    lab.launch(NODES)
+    Path("mirrors").mkdir(0o700)
+    Path("mirrors/m.properties").touch(0o600)
+    Path("mirrors/m.properties").write_text("bootstrap.servers=host1:9092\n")
+    standby = lab.cleanup.enter_context(Cluster(BROKER, {1: "127.0.0.1:9092"}, command_log="commands.log"))
+    standby.start(1, lab.broker(CLIENTS, "--data-dir data/standby --mirror-dir mirrors")).wait_until_started()
+    lab.run("topic create orders -p 3 -r 3")
+    standby.run("mirror create m --topics orders")
+    reader = lab.spawn("reader", lab.command("topic consume orders --from earliest --follow", [1]))
+    load = lab.load("--rate 100 --warmup 0 --duration 1h")
+    written = []
+
+    def check_clients():
+        for partition in range(3):
+            written.append(f"record-{len(written):02}")
+            lab.run(f"topic produce orders -p {partition}", input=written[-1])
+        is_complete = lambda text: sorted(re.findall(r"record-\d+", text)) == written
+        wait_until("the mirror's copy", lambda: is_complete(standby.run("topic consume orders")), 60, 1, Failure)
+        reader.wait_until("the records of `topic consume`", lambda: is_complete(reader.printed()), 60)
+        wait_for_progress(load)
+
+    check_clients()
+    for node in NODES:
+        lab.stop(node)
+        lab.remove_address(node)
+        check_clients()
+        lab.start_at_new_address(node)
+        lab.wait_until_healthy()
+    lab.run("cluster elect")
+    check_clients()
+    finish_unharmed(lab, load)
+    print("  " + standby.run("mirror verify m").strip().replace("\n", " "))
+
+
+def vanished_host(lab):
+    lab.launch_alone()
+    load = lab.load("--rate 100 --warmup 0 --duration 1h")
+    wait_for_progress(load)
+    lab.remove_address(1)
+    lab.kill(1)
+    lab.start_at_new_address(1)
+    # Every connection to the old address has had its timeout after this.
+    time.sleep(35)
+    wait_for_progress(load)
+    finish_unharmed(lab, load)
+
+
+def stall(lab):
+    lab.launch_alone()
+    load = lab.load("--rate 100 --warmup 0 --duration 10s --timeout 12s --keep-topics")
+    wait_for_progress(load)
+    lab.nodes[1].process.send_signal(signal.SIGSTOP)
+    result = result_of(load, 1)
+    print(f"  a gap of {longest_gap_s(result):.1f} s, {result['records']} of 1000 records acknowledged")
+    assert longest_gap_s(result) > 11 and not result["overloaded"]
+    assert 0 < result["unacknowledged_records"] == 1000 - result["records"]
+
+
+def benchmark(lab):
+    hosts = range(1, 8)
+    lab.add_machines(hosts)
+    Path("bin").mkdir()
+    Path("bin/corelog").symlink_to(BROKER)
+    Path("bin/loadgen").symlink_to(LOADGEN)
+    for host in hosts:
+        Path(f"data/host{host}").mkdir()
+        Path(f"data/host{host}/net").symlink_to(lab.network.namespaces[host])
+    names, start, run, stop = re.findall(r"```sh\n(.*?)```", (ROOT / "server/docs/benchmarking.md").read_text(), re.S)
+    setup = """
+        ssh() ( [ $1 != -n ] || shift; cd data/$1; nsenter --net=net sh -c "$2" )
+        a=host1 b=host2 c=host3 loaders=(host{4..7}) data=benchmark
+        options="--max-bytes 400GB --rate 800 --duration 8s"
+    """
+    again = "mv report.json first.json\n" + run.replace("million-100", "million-288")
+    script = "\n".join([names, setup, start, run, again, stop])
+    environment = os.environ | SMALL_NODE | {"PATH": f"{Path('bin').resolve()}:{os.environ['PATH']}"}
+    with Broker(["bash", "-ec", script], "page.log", env=environment) as shell:
+        assert shell.process.wait(2 * TIMEOUT_S) == 0, shell.printed()[-2000:]
+    for name, partitions in {"first.json": 100, "report.json": 288}.items():
+        result = json.loads(Path(name).read_text())
+        assert (len(result["ids"]), result["partitions"], result["offered_records_per_s"]) == (4, partitions, 800)
+        assert result["ok"] and result["consumed"]["records_with_warmup"] == 8000
+        print(f"  {partitions} partitions: {result['limit']['evidence']}")
+
+
+def healthy(lab):
+    lab.launch_alone()
+    assert lab.verdict(COSTLY)["resource"] not in INTERFERENCE
+
+
+def healthy_cluster(lab):
+    lab.launch(NODES)
+    assert lab.verdict(REPLICATED)["resource"] not in INTERFERENCE
+
+
+def other_programs(lab):
+    lab.launch_alone()
+    lab.occupy_broker_cpu()
+    lab.expect("other_programs", 1, COSTLY)
+    assert f"other programs on CPU {BROKER_CPU}" in Path("report.html").read_text()
+
+
+def stolen_time(lab):
+    Path("stat").write_text(Path("/proc/stat").read_text())
+    lab.launch_alone(with_mount("stat", "/proc/stat"))
+    hypervisor = lab.occupy_broker_cpu()
+    stopping = threading.Event()
+
+    def rewrite():
+        while not stopping.wait(0.02):
+            rows = {it[0]: it for it in map(str.split, Path("/proc/stat").read_text().splitlines())}
+            row = rows[f"cpu{BROKER_CPU}"]
+            ticks = round(hypervisor.cpu() * 100)
+            row[1] = str(int(row[1]) - ticks)
+            row[8] = str(int(row[8]) + ticks)
+            overwrite("stat", "\n".join(map(" ".join, rows.values())))
+
+    thread = threading.Thread(target=rewrite)
+    thread.start()
+    lab.cleanup.callback(thread.join)
+    lab.cleanup.callback(stopping.set)
+    lab.expect("stolen_time", 1, COSTLY)
+
+
+def cpu_quota(lab):
+    is_v1 = Path("/sys/fs/cgroup/cpu/cpu.cfs_quota_us").exists()
+    group = Path("/sys/fs/cgroup", "cpu" if is_v1 else "", f"corelog-{uuid.uuid4()}")
+    group.mkdir()
+    lab.cleanup.callback(wait_until, "an empty control group", lambda: not group.rmdir(), ignoring=OSError)
+    lab.launch_alone()
+    (group / ("cpu.cfs_quota_us" if is_v1 else "cpu.max")).write_text("20000")
+    (group / "cgroup.procs").write_text(str(lab.nodes[1].process.pid))
+    lab.expect("cpu_quota", 1, COSTLY)
+
+
+def slow_link(lab):
+    lab.launch(NODES)
+    with lab.network.narrow_downlink(3, 4):
+        lab.expect("slow_replica", 3, REPLICATED)
+
+
+def slow_disk(lab):
+    disk = SlowDisk(Path("data/disk").resolve(), 2048, lab.cleanup)
+    lab.launch(NODES, last_disk=disk.path)
+    with disk.slowed(flush_ms=20):
+        lab.expect("slow_replica", 3, REPLICATED)
+
+
+def main():
+    functions = [new_addresses, vanished_host, stall, benchmark, healthy, healthy_cluster, other_programs, stolen_time,
+                 cpu_quota, slow_link, slow_disk]
+    cases = {it.__name__.replace("_", "-"): it for it in functions}
+    names = sys.argv[1:] or list(cases)
+    exit_on_sigterm()
+    if names[0] == "--inside":
+        with contextlib.ExitStack() as cleanup:
+            cases[names[1]](Lab(cleanup))
+        return
+    if not set(names) <= set(cases):
+        sys.exit(f"choose from {', '.join(cases)}")
+    isolated = [*WITH_PARENT, "unshare", "--net", "--pid", "--mount-proc", "--kill-child=TERM"]
+    has_failed = False
+    for name in names:
+        out = Path(os.environ["OUT"], name)
+        shutil.rmtree(out, ignore_errors=True)
+        out.mkdir(parents=True)
+        status = subprocess.call([*isolated, sys.executable, "-B", "-u", __file__, "--inside", name], cwd=out)
+        print(f"{name}: FAILED; see {out}" if status else f"{name}: passed")
+        has_failed |= status != 0
+    sys.exit(int(has_failed))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # The checks that take too long for ci.sh. A full run takes several hours and should have the machine to itself.
-# A step that cannot run fails. `faults`, `gray`, `deploy` and `soak` need root, and `advisories` needs github.com.
+# A step that cannot run fails. `faults`, `gray`, `machines`, `deploy` and `soak` need root, and `advisories` needs github.com.
 # `aarch64`, `deploy`, `workflows` and `soak` need micromamba.
 #   scripts/nightly.sh           run all steps
 #   scripts/nightly.sh STEP...   run the named steps
@@ -29,7 +29,7 @@ export CARGO_INCREMENTAL=0 REQUIRE_IO_URING=1
 ALL_STEPS=(deny advisories models strict-tests release-scripts planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds
   combined-seeds mirror-seeds schema-seeds gray-matrix large-failover requests http-requests http-api fuzz faults kill9
   kill-streams flink burrow mirror rolling mixed-cluster acl-ranges storms gray power-cut large-machines old-kernel aarch64
-  many-cpus no-io-uring epoll log-cleanup redpanda tiered-azure cli explain avro-compatibility workflows deploy soak)
+  machines many-cpus no-io-uring epoll log-cleanup redpanda tiered-azure cli explain avro-compatibility workflows deploy soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -129,6 +129,10 @@ step_storms() { install_missing ip:iproute2 unshare:util-linux; scripts/chaos/st
 step_gray() {
   install_missing ip:iproute2 nft:nftables unshare:util-linux mkfs.ext4:e2fsprogs
   JOBS=${JOBS:-3} RETURN=1 scripts/chaos/gray.sh
+}
+step_machines() {
+  install_missing ip:iproute2 nft:nftables unshare:util-linux mkfs.ext4:e2fsprogs
+  scripts/check/machines.sh
 }
 step_power_cut() {
   local failed=0

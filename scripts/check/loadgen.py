@@ -102,6 +102,8 @@ def loadgen(name, words, address=ADDRESS):
 
 def check_workloads():
     options = {"max-rate": f"{BRIEF} --max-bytes 400kB", "throughput": "--warmup 0 --max-bytes 20MB"}
+    one_broker = f"{BRIEF} --replication-factor 1 --topic-config min.insync.replicas=1"
+    options |= {"million-100": one_broker, "million-288": one_broker}
     names = [line.split()[0] for line in execute(LOADGEN, "list").stdout.splitlines()]
     results = {name: loadgen(name, f"run {name} {options.get(name, BRIEF)}") for name in names}
     assert results["transactions"]["transactions"] > 0 and results["catch-up"]["catch_up"]

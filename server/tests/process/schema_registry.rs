@@ -195,6 +195,8 @@ fn the_topic_of_another_registry_is_served_and_taken_over() {
     let lookup = MetadataRequest { topics, allow_auto_topic_creation: true, ..Default::default() };
     Client::connect(broker.address).expect("the broker is listening").request(&lookup, 12, |_| ()).expect("a response");
     cli.ok("topic create _schemas -c cleanup.policy=compact");
+    let overview = http.get("cluster").expect(200).json();
+    assert!(overview["topics"] == 0 && overview["internal_partitions"] == overview["counts"]["partitions"]);
     let key = json!({ "keytype": "SCHEMA", "subject": "a", "version": 3, "magic": 1 }).to_string();
     let text = r#"{ "fields": [], "name": "A", "type": "record" }"#;
     let value = json!({ "subject": "a", "version": 3, "id": 70, "schema": text }).to_string();

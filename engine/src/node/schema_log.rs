@@ -1,6 +1,6 @@
 //! The broker's side of the schema registry: reads the topic `_schemas`, and appends to it on a condition.
 //!
-//! The rules G1 to G21 are in `engine/docs/schema-registry.md`. This module does not know the records of schemas.
+//! The rules G1 to G23 are in `engine/docs/schema-registry.md`. This module does not know the records of schemas.
 //! Only the leader of the topic's first partition serves them; any other broker names the leader.
 
 use std::time::Duration;

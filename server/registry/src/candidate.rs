@@ -1,8 +1,9 @@
-//! Compares a submitted schema with the stored ones: for equality (G19) and for compatibility (G3).
+//! Compares a submitted schema with the stored ones: for equality (G19, G22) and for compatibility (G3).
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use schemas::{Analysis, Format};
+use schemas::{Analysis, Fingerprints, Format, Numbering};
 
 use crate::error::Error;
 use crate::records::{Setting, Version};
@@ -19,6 +20,24 @@ pub(crate) struct Candidate<'s> {
     pub schema: Schema,
     /// The index into the arrays of an [`Analysis`].
     form: usize,
+    /// True if the sender asks for normalization itself. Only then does Java's serializer count differently (G22).
+    sender_normalizes: bool,
+}
+
+/// A version that has a submitted schema.
+#[derive(Clone, Copy)]
+pub(crate) struct Match<'s> {
+    pub number: i32,
+    pub version: &'s Version,
+    /// True if the version's text has no mark, and may number its messages differently from the sender (G22).
+    pub is_ambiguous: bool,
+}
+
+/// Returns true if two Protobuf schemas differ only in the numbering of their messages.
+fn differ_in_numbering(first: Fingerprints, second: Fingerprints) -> bool {
+    first.unnumbered.is_some()
+        && first.unnumbered == second.unnumbered
+        && [first, second].iter().any(|it| it.numbering == Numbering::Marked)
 }
 
 impl<'s> Candidate<'s> {
@@ -47,9 +66,10 @@ impl<'s> Candidate<'s> {
             reference.version = latest.filter(|_| reference.version == -1).unwrap_or(reference.version);
             state.version(&reference.subject, reference.version).ok_or_else(|| missing_reference(reference))?;
         }
-        let normalizes = parameters.is_set("normalize")
-            || state.effective(Setting::Config, Some(subject), "normalize").unwrap_or(false);
-        Ok(Candidate { session, state, subject, schema, form: normalizes.into() })
+        let sender_normalizes = parameters.is_set("normalize");
+        let normalizes =
+            sender_normalizes || state.effective(Setting::Config, Some(subject), "normalize").unwrap_or(false);
+        Ok(Candidate { session, state, subject, schema, form: normalizes.into(), sender_normalizes })
     }
 
     /// Parses the schema, once for each request.
@@ -75,56 +95,125 @@ impl<'s> Candidate<'s> {
         })
     }
 
+    /// Returns the schema as a marked text with the sender's message indexes, if it needs the mark (G22).
+    pub(crate) fn marked(&self) -> Result<Option<Candidate<'s>>, Error> {
+        let analysis = self.analysis()?;
+        let Some(texts) = &analysis.marked_texts else { return Ok(None) };
+        let schema = Schema { text: texts[usize::from(self.sender_normalizes)].clone(), ..self.canonical()? };
+        Ok(Some(Candidate { schema, ..*self }))
+    }
+
+    /// Marked and unmarked texts with equal descriptors can still have different indexes.
+    fn is_same(&self, own: Fingerprints, stored: Fingerprints) -> bool {
+        use Numbering::{Ambiguous, Explicit, Marked};
+        own.forms[self.form] == stored.forms[self.form]
+            && !matches!((own.numbering, stored.numbering), (Marked, Ambiguous) | (Ambiguous | Explicit, Marked))
+    }
+
     /// Returns true if `stored` parses to the same schema. Its attributes are not compared.
     pub(crate) fn has_meaning_of(&self, stored: &Schema) -> Result<bool, Error> {
         let analysis = self.analysis()?;
-        if stored.text == analysis.texts[self.form] {
-            return Ok(true);
-        }
-        if stored.fingerprints.get().is_none() {
-            // A missing reference may still arrive.
-            let Ok(closure) = Closure::of(self.state, stored) else { return Ok(false) };
-            let fingerprints = match self.session.parsers.analyze(stored.format, &closure.source(self.session)?) {
-                Ok(analysis) => Some(analysis.fingerprints),
-                Err(ParseError::Invalid(_)) => None,
-                Err(error) => return Err(error.into()),
-            };
-            stored.fingerprints.get_or_init(|| fingerprints);
-        }
-        Ok(stored
-            .fingerprints
-            .get()
-            .copied()
-            .flatten()
-            .is_some_and(|it| it[self.form] == analysis.fingerprints[self.form]))
+        let is_same = |stored| self.is_same(analysis.fingerprints, stored);
+        Ok(stored.text == analysis.texts[self.form]
+            || self.session.fingerprints_of(self.state, stored)?.is_some_and(is_same))
     }
 
-    /// Returns the newest version of the subject that has this schema.
-    ///
-    /// A schema without metadata or rules matches a version with any, because serializers send neither. An Avro schema
-    /// without references also matches a version whose references it has inlined.
-    pub(crate) fn find_version(&self, with_deleted: bool) -> Result<Option<(i32, &'s Version)>, Error> {
+    /// Returns true if `stored` has the references of this schema. Java's serializer inlines those of an Avro schema.
+    /// The numbering within a Protobuf import does not count, because no record names a message of an import.
+    fn has_references_of(&self, stored: &Schema) -> Result<bool, Error> {
         let own = &self.schema;
-        let is_inlined = own.format == Format::Avro && own.references.is_empty();
-        let may_match = |(_, version): &(i32, &Version)| {
-            let stored = self.state.schema_of(version);
-            stored.format == own.format
-                && (is_inlined || stored.references == own.references)
-                && (own.metadata.is_none() || stored.has_metadata_of(own))
-        };
-        let versions = || self.state.versions(self.subject, with_deleted).rev().filter(may_match);
-        // Most requests repeat a stored text, and need no parser.
-        let has_text = |stored: &Schema| stored.text == own.text && stored.references == own.references;
-        if let Some(found) = versions().find(|(_, version)| has_text(self.state.schema_of(version))) {
-            return Ok(Some(found));
+        if own.format != Format::Protobuf {
+            return Ok(own.references == stored.references || own.format == Format::Avro && own.references.is_empty());
         }
-        self.analysis()?;
-        for (number, version) in versions() {
-            if self.has_meaning_of(self.state.schema_of(version))? {
-                return Ok(Some((number, version)));
+        let mut pending = vec![[own, stored]];
+        let mut seen = BTreeSet::new();
+        while let Some([own, stored]) = pending.pop() {
+            if own.references.len() != stored.references.len() {
+                return Ok(false);
+            }
+            for (a, b) in own.references.iter().zip(&stored.references).filter(|(a, b)| a != b) {
+                let versions = [a, b].map(|it| self.state.version(&it.subject, it.version));
+                let [Some(first), Some(second)] = versions else { return Ok(false) };
+                if a.name != b.name || a.subject != b.subject || !self.is_renumbered(first, second)? {
+                    return Ok(false);
+                }
+                if seen.insert((first.id, second.id)) {
+                    pending.push([first, second].map(|it| &**self.state.schema_of(it)));
+                }
+            }
+        }
+        Ok(true)
+    }
+
+    fn is_renumbered(&self, first: &Version, second: &Version) -> Result<bool, Error> {
+        let of = |version| self.session.fingerprints_of(self.state, self.state.schema_of(version));
+        Ok(of(first)?.zip(of(second)?).is_some_and(|(first, second)| differ_in_numbering(first, second)))
+    }
+
+    /// Returns the newest version whose schema passes `test`. A schema without metadata or rules matches a version with
+    /// any, because serializers send neither.
+    fn find(
+        &self,
+        with_deleted: bool,
+        test: impl Fn(&Schema) -> Result<bool, Error>,
+    ) -> Result<Option<Match<'s>>, Error> {
+        let own = &self.schema;
+        for (number, version) in self.state.versions(self.subject, with_deleted).rev() {
+            let stored: &Schema = self.state.schema_of(version);
+            if stored.format == own.format && (own.metadata.is_none() || stored.has_metadata_of(own)) && test(stored)? {
+                return Ok(Some(Match { number, version, is_ambiguous: false }));
             }
         }
         Ok(None)
+    }
+
+    fn find_by_meaning(&self, with_deleted: bool) -> Result<Option<Match<'s>>, Error> {
+        self.find(with_deleted, |stored| Ok(self.has_references_of(stored)? && self.has_meaning_of(stored)?))
+    }
+
+    /// Returns the newest version of the subject that has this schema.
+    pub(crate) fn find_version(&self, with_deleted: bool) -> Result<Option<Match<'s>>, Error> {
+        let own = &self.schema;
+        // Most requests repeat a stored text, and need no parser.
+        let by_text =
+            self.find(with_deleted, |stored| Ok(stored.text == own.text && stored.references == own.references))?;
+        let may_skip_entries = self.sender_normalizes && own.text.contains("map_entry");
+        if by_text.is_some() && !(may_skip_entries && matches!(self.marked(), Ok(Some(_)))) {
+            return Ok(by_text);
+        }
+        if let Some(marked) = self.marked()? {
+            return match marked.find_by_meaning(with_deleted)? {
+                None => Ok(self.find_by_meaning(with_deleted)?.map(|found| Match { is_ambiguous: true, ..found })),
+                exact => Ok(exact),
+            };
+        }
+        match self.find_by_meaning(with_deleted)? {
+            // Karapace stores a JSON schema with sorted keys.
+            None if own.format == Format::Json => {
+                let [_, sorted] = self.analysis()?.fingerprints.forms;
+                self.find(with_deleted, |stored| {
+                    let is_sorted_form = |it: Fingerprints| it.forms[0] == sorted;
+                    Ok(stored.references == own.references
+                        && self.session.fingerprints_of(self.state, stored)?.is_some_and(is_sorted_form))
+                })
+            }
+            found => Ok(found),
+        }
+    }
+
+    /// Returns true if the latest version has the schema of `found`, in any numbering.
+    pub(crate) fn is_latest(&self, found: Match<'_>) -> Result<bool, Error> {
+        let Some((_, latest)) = self.state.versions(self.subject, false).next_back() else { return Ok(false) };
+        Ok(latest.id == found.version.id
+            || self.is_renumbered(latest, found.version)? && self.has_references_of(self.state.schema_of(latest))?)
+    }
+
+    /// Returns the version of `found` for a response, and notes an ambiguous match for the node's log.
+    pub(crate) fn accept(&self, found: Match<'s>) -> (i32, &'s Version) {
+        if found.is_ambiguous && self.state.schema_of(found.version).warned.set(()).is_ok() {
+            self.session.ambiguous_match.replace(Some((self.subject.to_owned(), found.version.id)));
+        }
+        (found.number, found.version)
     }
 
     /// Returns the id that any subject has given this schema.
@@ -141,10 +230,10 @@ impl<'s> Candidate<'s> {
         if let Some(id) = self.state.ids_of(crate::SchemaKey::Guid(canonical.guid())).into_iter().find(has_text) {
             return Ok(Some(id));
         }
-        let fingerprint = self.analysis()?.fingerprints[self.form];
+        let own = self.analysis()?.fingerprints;
         for (id, stored) in self.state.schemas.iter().filter(|(_, stored)| stored.has_attributes_of(&canonical)) {
             let is_equal = match stored.fingerprints.get() {
-                Some(known) => known.is_some_and(|it| it[self.form] == fingerprint),
+                Some(known) => known.is_some_and(|it| self.is_same(own, it)),
                 None => self.session.parsers.has_spare_time() && self.has_meaning_of(stored)?,
             };
             if is_equal {
@@ -152,6 +241,18 @@ impl<'s> Candidate<'s> {
             }
         }
         Ok(None)
+    }
+
+    /// Refuses the flaws that the subject's latest version does not have, so that a moved subject can evolve (G23).
+    fn check_flaws(&self) -> Result<(), Error> {
+        let analysis = self.analysis()?;
+        let inherited = match self.state.versions(self.subject, false).next_back() {
+            Some((_, latest)) if !analysis.flaws.is_empty() => {
+                self.session.analyze_stored(self.state, self.state.schema_of(latest))?.unwrap_or_default().flaws
+            }
+            _ => BTreeSet::new(),
+        };
+        analysis.flaws.difference(&inherited).next().map_or(Ok(()), |flaw| Err(Error::invalid_schema(flaw)))
     }
 
     /// Returns the subject's compatibility level.
@@ -162,7 +263,7 @@ impl<'s> Candidate<'s> {
     /// Describes each rule that the schema breaks, for the newest version with which it is incompatible. It is compared
     /// with `only`, or else with the versions that the subject's level names.
     pub(crate) fn incompatibilities(&self, only: Option<(i32, &Version)>) -> Result<Vec<String>, Error> {
-        self.analysis()?;
+        self.check_flaws()?;
         let level = self.level();
         let count = if level.ends_with("_TRANSITIVE") { usize::MAX } else { 1 };
         let by_level = self.state.versions(self.subject, false).rev().take(if only.is_some() { 0 } else { count });

@@ -147,20 +147,47 @@ impl Session<'_> {
     ) -> Result<Plan, Error> {
         self.require(Operation::Write, Some(subject))?;
         let state = &view.state;
-        let mut candidate = Candidate::new(self, state, subject, &submitted.schema, parameters)?;
+        let candidate = Candidate::new(self, state, subject, &submitted.schema, parameters)?;
         let is_import = mode_of(state, Some(subject)) == "IMPORT";
         if let Some(id) = submitted.id.filter(|_| is_import) {
             return self.import(view, subject, &candidate, id, submitted.version);
         }
         // Serializers repeat their registrations, which must also succeed while the registry is read-only.
-        let found = candidate.find_version(false)?.filter(|(_, it)| submitted.id.is_none_or(|id| id == it.id));
-        if let Some((number, version)) =
-            found.filter(|(_, it)| submitted.schema.rule_set.is_none() || state.schema_of(it).rule_set.is_some())
+        let found = candidate.find_version(false)?.filter(|found| {
+            submitted.id.is_none_or(|id| id == found.version.id)
+                && (submitted.schema.rule_set.is_none() || state.schema_of(found.version).rule_set.is_some())
+        });
+        // A node of release 0.1.0 ignores the mark, and would decode other messages (G22).
+        let may_mark = self.version >= engine_runtime::version::Version::V2;
+        let marked = || if may_mark { candidate.marked() } else { Ok(None) };
+        let Some(found) = found else {
+            return self.register_new(view, subject, submitted, marked()?.unwrap_or(candidate));
+        };
+        // The producer gets an exact version, unless that would stop it or make an old schema the latest one.
+        if found.is_ambiguous
+            && let Some(marked) = marked()?
+            && candidate.is_latest(found)?
         {
-            return Ok(Plan::new(Vec::new(), registered(version.id, number, state.schema_of(version))));
+            match self.register_new(view, subject, submitted, marked) {
+                Err(refusal) if refusal.status() < 500 => {}
+                result => return result,
+            }
         }
+        let (number, version) = candidate.accept(found);
+        Ok(Plan::new(Vec::new(), registered(version.id, number, state.schema_of(version))))
+    }
+
+    /// Adds a schema that the subject does not have.
+    fn register_new(
+        &self,
+        view: &View,
+        subject: &Name,
+        submitted: &Submitted,
+        mut candidate: Candidate<'_>,
+    ) -> Result<Plan, Error> {
+        let state = &view.state;
         check_writable(view, Some(subject))?;
-        match (is_import, submitted.id) {
+        match (mode_of(state, Some(subject)) == "IMPORT", submitted.id) {
             (true, _) => {
                 return Err(Error::not_permitted(format!("Subject {subject} is in IMPORT mode, which needs an id.")));
             }

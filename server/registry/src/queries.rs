@@ -17,6 +17,8 @@ use crate::state::State;
 
 /// The memory for each version that a list may have.
 const LIST_ENTRY_BYTES: usize = 2 * size_of::<Entry>();
+/// The most unusable schemas in one response.
+const MAX_UNUSABLE: usize = 50;
 
 /// Returns the version that `selector` names.
 pub(crate) fn select<'s>(
@@ -80,6 +82,7 @@ impl Session<'_> {
                 Body::Value(json!({ "scope": { "path": [], "clusters": clusters } }))
             }
             QueryKind::Status => self.status(view),
+            QueryKind::Unusable => self.unusable(state, parameters)?,
             QueryKind::Subjects => {
                 let is_deleted = |subject: &Name| state.versions(subject, false).next_back().is_none();
                 let subjects = self.subjects(state, parameters).filter(|it| is_listed(parameters, is_deleted(it)));
@@ -131,10 +134,10 @@ impl Session<'_> {
             }
             QueryKind::Lookup(subject, submitted) => {
                 self.require(Operation::Describe, Some(subject))?;
-                let found =
-                    Candidate::new(self, state, subject, &submitted.schema, parameters)?.find_version(with_deleted)?;
+                let candidate = Candidate::new(self, state, subject, &submitted.schema, parameters)?;
+                let found = candidate.find_version(with_deleted)?;
                 select(state, subject, Selector::Latest, with_deleted)?;
-                let found = found.ok_or_else(|| Error::schema_not_found(None))?;
+                let found = candidate.accept(found.ok_or_else(|| Error::schema_not_found(None))?);
                 self.single(state, entry(state, subject, found), Part::All, parameters)?
             }
             QueryKind::Check(subject, selector, submitted) => {
@@ -167,6 +170,26 @@ impl Session<'_> {
             }),
             false => json!({ "state": name }),
         })
+    }
+
+    /// Lists the readable schemas that do not parse, beginning at the id `from` (G23). A large registry needs several
+    /// requests, each of which continues at the `next` of the previous one.
+    fn unusable(&self, state: &State, parameters: &Parameters) -> Result<Body, Error> {
+        let from: i32 = parameters.all("from").next().and_then(|text| text.parse().ok()).unwrap_or(0);
+        let mut unproven =
+            state.schemas.range(from..).filter(|(_, it)| !matches!(it.fingerprints.get(), Some(Some(_))));
+        let mut found = Vec::new();
+        for (id, schema) in unproven.by_ref() {
+            let Some((subject, number)) = self.users(state, *id, true).next() else { continue };
+            if let Err(reason) = self.analyze_stored(state, schema)? {
+                let reason = format!("{reason:.500}");
+                found.push(json!({ "id": id, "subject": &**subject, "version": number, "reason": reason }));
+            }
+            if found.len() == MAX_UNUSABLE || !self.parsers.has_spare_time() {
+                break;
+            }
+        }
+        Ok(Body::Value(json!({ "unusable": found, "next": unproven.next().map(|(id, _)| id) })))
     }
 
     /// Returns the readable subjects that begin with `subjectPrefix`.
@@ -216,10 +239,11 @@ impl Session<'_> {
 
     /// Returns the body for one schema, in the format that the request asks for.
     fn single(&self, state: &State, mut entry: Entry, part: Part, parameters: &Parameters) -> Result<Body, Error> {
-        if let Some(schema) =
-            entry.schema.as_ref().filter(|it| it.format == Format::Protobuf && parameters.wants_serialized())
+        if let Some(schema) = &entry.schema
+            && parameters.converted_format() == Some(schema.format)
+            && (schema.format == Format::Protobuf || !schema.references.is_empty())
         {
-            entry.serialized = Some(self.parsers.serialize(&Closure::of(state, schema)?.source(self)?)?);
+            entry.serialized = Some(self.parsers.serialize(schema.format, &Closure::of(state, schema)?.source(self)?)?);
         }
         Ok(if part == Part::Text { Body::Text(entry) } else { Body::Entry(entry) })
     }

@@ -51,7 +51,7 @@ pub(crate) struct Entry {
     pub is_deleted: bool,
     pub max_id: Option<i32>,
     pub schema: Option<Arc<Schema>>,
-    /// Replaces the schema's text, for `format=serialized`.
+    /// Replaces the schema's text, for `format=serialized` and `format=resolved`.
     pub serialized: Option<String>,
 }
 

@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use schemas::Format;
+
 use crate::error::{self, Error};
 use crate::records::{Fields, MAX_SUBJECT_BYTES, MAX_VALUE_BYTES, Setting, is_empty};
 use crate::schema::{MAX_METADATA_BYTES, Metadata, Name, Schema, SchemaKey};
@@ -59,6 +61,7 @@ pub(crate) enum QueryKind {
     Constant(serde_json::Value),
     ClusterId,
     Status,
+    Unusable,
     Subjects,
     Schemas,
     Schema(SchemaKey, Part),
@@ -103,8 +106,13 @@ impl Parameters {
         self.all(name).any(|value| value.eq_ignore_ascii_case("true"))
     }
 
-    pub(crate) fn wants_serialized(&self) -> bool {
-        self.all("format").any(|format| format.eq_ignore_ascii_case("serialized"))
+    /// Returns the type of the schemas that the parameter `format` converts.
+    pub(crate) fn converted_format(&self) -> Option<Format> {
+        match self.all("format").next()?.to_ascii_lowercase().as_str() {
+            "serialized" => Some(Format::Protobuf),
+            "resolved" => Some(Format::Avro),
+            _ => None,
+        }
     }
 
     /// Applies `offset` and `limit`. A negative limit means none.
@@ -220,6 +228,7 @@ fn route(method: &str, path: &[&str], body: &[u8]) -> Result<Option<Route>, Erro
         // Serializers ask for these first, and use the subject TOPIC-value if there are none.
         ("GET", ["associations", "resources" | "subjects", ..]) => constant(serde_json::json!([])),
         ("GET", ["v1", "metadata", "id"]) => Query(Q::ClusterId),
+        ("GET", ["corelog", "unusable"]) => Query(Q::Unusable),
         ("GET", ["corelog", "status"]) => Query(Q::Status),
         ("POST", ["corelog", "take-over"]) => Change(C::TakeOver),
         ("GET", ["schemas"]) => Query(Q::Schemas),
@@ -288,7 +297,7 @@ impl Request {
 impl Query {
     /// Returns true if the answer takes microseconds, and never calls a parser.
     pub fn is_quick(&self) -> bool {
-        !self.parameters.wants_serialized()
+        self.parameters.converted_format().is_none()
             && match self.kind {
                 QueryKind::Schema(_, part) | QueryKind::Version(_, _, part) => matches!(part, Part::All | Part::Text),
                 QueryKind::Constant(_) | QueryKind::ClusterId | QueryKind::Status | QueryKind::Setting(..) => true,

@@ -5,12 +5,12 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 
 use md5::{Digest, Md5};
-use schemas::Format;
+use schemas::{Fingerprints, Format};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 /// The most references of a schema, including the indirect ones (G18).
-pub(crate) const MAX_REFERENCES: usize = 1000;
+pub const MAX_REFERENCES: usize = 1000;
 /// The largest `metadata` of a schema, in bytes of JSON.
 pub(crate) const MAX_METADATA_BYTES: usize = 32 << 10;
 
@@ -106,8 +106,10 @@ pub(crate) struct Schema {
     pub metadata: Option<Box<RawValue>>,
     /// Only another registry writes rules (G6).
     pub rule_set: Option<Box<RawValue>>,
-    /// The plain and the normalized fingerprint, or `None` if the text does not parse. Set on first use (G19).
-    pub fingerprints: OnceLock<Option<[[u8; 32]; 2]>>,
+    /// `None` if the text does not parse. Set on first use (G19).
+    pub fingerprints: OnceLock<Option<Fingerprints>>,
+    /// Set once this node has warned of a producer that may number the messages differently (G22).
+    pub warned: OnceLock<()>,
     pub guid: OnceLock<[u8; 16]>,
 }
 

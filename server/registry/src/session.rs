@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use engine_metadata::metadata::acls::Operation;
-use schemas::{Analysis, Format, Incompatibility, MAX_DEPTH, Referenced, Source};
+use engine_runtime::version::Version;
+use schemas::{Analysis, Fingerprints, Format, Incompatibility, MAX_DEPTH, Referenced, Source};
 
 use crate::error::Error;
 use crate::follower::View;
@@ -13,7 +14,7 @@ use crate::schema::{MAX_REFERENCES, Reference, Schema, SchemaKey};
 use crate::state::State;
 
 /// The most bytes of a schema with all its references (G18).
-const MAX_SOURCE_BYTES: usize = 8 << 20;
+pub const MAX_SOURCE_BYTES: usize = 8 << 20;
 /// The most versions and referrers that the search for a readable subject visits.
 const MAX_ACCESS_STEPS: usize = 20_000;
 
@@ -70,8 +71,8 @@ pub trait Parsers {
     /// Returns the reasons why `reader` cannot read the data of `writer`.
     fn compare(&self, format: Format, reader: &Source, writer: &Source) -> Result<Vec<Incompatibility>, ParseError>;
 
-    /// Returns a Protobuf schema as a descriptor in base64.
-    fn serialize(&self, source: &Source) -> Result<String, ParseError>;
+    /// Returns a Protobuf schema as a descriptor in base64, or an Avro schema with its references inlined.
+    fn serialize(&self, format: Format, source: &Source) -> Result<String, ParseError>;
 
     /// Lets the request allocate `bytes` more.
     fn reserve(&self, bytes: usize) -> Result<(), ParseError>;
@@ -105,6 +106,9 @@ pub struct Session<'a> {
     pub(crate) analyses: RefCell<BTreeMap<SourceKey, Rc<Analysis>>>,
     /// The pairs of a reader and a writer that are known to be compatible.
     pub(crate) compatible: RefCell<BTreeSet<(SourceKey, SourceKey)>>,
+    /// The finalized level of `corelog.version`.
+    pub(crate) version: Version,
+    pub(crate) ambiguous_match: RefCell<Option<(String, i32)>>,
 }
 
 impl<'a> Session<'a> {
@@ -116,7 +120,50 @@ impl<'a> Session<'a> {
         max_state_bytes: usize,
     ) -> Session<'a> {
         let analyses = RefCell::default();
-        Session { permissions, parsers, cluster_id, max_state_bytes, analyses, compatible: RefCell::default() }
+        Session {
+            permissions,
+            parsers,
+            cluster_id,
+            max_state_bytes,
+            analyses,
+            compatible: RefCell::default(),
+            version: Version::OLDEST,
+            ambiguous_match: RefCell::default(),
+        }
+    }
+
+    /// Lets the request write the formats of `version`, which the cluster must have finalized.
+    pub fn at_version(self, version: Version) -> Session<'a> {
+        Session { version, ..self }
+    }
+
+    /// Returns the subject and the id, if the request got an id whose text may number its messages differently from the
+    /// submitted schema (G22). A node reports each id once.
+    pub fn take_ambiguous_match(&self) -> Option<(String, i32)> {
+        self.ambiguous_match.take()
+    }
+
+    /// Parses a stored schema, and keeps its fingerprints. The inner error is the reason why the schema is unusable.
+    pub(crate) fn analyze_stored(&self, state: &State, stored: &Schema) -> Result<Result<Analysis, String>, Error> {
+        let closure = match Closure::of(state, stored) {
+            Ok(closure) => closure,
+            // A missing reference may still arrive, so this result is not kept.
+            Err(error) => return Ok(Err(error.message)),
+        };
+        let analysis = match self.parsers.analyze(stored.format, &closure.source(self)?) {
+            Err(ParseError::Invalid(reason)) => Err(reason),
+            result => Ok(result?),
+        };
+        stored.fingerprints.get_or_init(|| analysis.as_ref().ok().map(|it| it.fingerprints));
+        Ok(analysis)
+    }
+
+    /// Returns `None` for an unusable schema.
+    pub(crate) fn fingerprints_of(&self, state: &State, stored: &Schema) -> Result<Option<Fingerprints>, Error> {
+        match stored.fingerprints.get() {
+            Some(known) => Ok(*known),
+            None => Ok(self.analyze_stored(state, stored)?.ok().map(|it| it.fingerprints)),
+        }
     }
 
     /// Returns the schema with `key`, for decoding records.

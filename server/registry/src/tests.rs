@@ -1,5 +1,7 @@
 //! Tests of the rules, against a log in memory.
 
+mod identity;
+
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +11,7 @@ use engine::node::schema_log::{
 };
 use engine_metadata::metadata::acls::Operation;
 use futures_lite::future::block_on;
-use schemas::{Analysis, Format, Incompatibility, Source};
+use schemas::{Analysis, Fingerprints, Format, Incompatibility, Source};
 use serde_json::{Value, json};
 use wire::protocol::{ApiError, ErrorCode};
 use wire::record::{BatchBuilder, Scratch, batches};
@@ -133,7 +135,8 @@ impl Parsers for Node {
         let text = source.text.replace(' ', "");
         let mut fingerprint = [0; 32];
         fingerprint.iter_mut().zip(text.bytes()).for_each(|(to, from)| *to = from);
-        Ok(Analysis { texts: [text.clone(), text], fingerprints: [fingerprint; 2] })
+        let fingerprints = Fingerprints { forms: [fingerprint; 2], ..Fingerprints::default() };
+        Ok(Analysis { texts: [text.clone(), text], fingerprints, ..Analysis::default() })
     }
 
     fn compare(&self, _: Format, reader: &Source, writer: &Source) -> Result<Vec<Incompatibility>, ParseError> {
@@ -141,7 +144,7 @@ impl Parsers for Node {
         Ok(missing.map(|it| Incompatibility { rule: "MISSING".into(), path: it.into(), message: ".".into() }).collect())
     }
 
-    fn serialize(&self, source: &Source) -> Result<String, ParseError> {
+    fn serialize(&self, _: Format, source: &Source) -> Result<String, ParseError> {
         Ok(String::from_iter(source.references.iter().map(|it| it.text.as_str())))
     }
 
@@ -170,9 +173,12 @@ impl Node {
 
     /// Returns the body of the response, or the error code. `request` is a method and a path.
     fn send(&self, request: &str, body: Value) -> Result<Value, u32> {
+        self.send_in(&Session::new(self, self, "", self.max_bytes.get()), request, body)
+    }
+
+    fn send_in(&self, session: &Session<'_>, request: &str, body: Value) -> Result<Value, u32> {
         let (method, target) = request.split_once(' ').expect("a method and a path");
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let session = Session::new(self, self, "", self.max_bytes.get());
         let reply = block_on(async {
             match Request::parse(method, path, query, body.to_string().as_bytes())? {
                 Request::Query(query) => session.answer(&*view_for(self, self, &query).await?, &query),

@@ -1,7 +1,7 @@
 //! Avro schemas and values.
 //!
 //! `apache-avro` reads and writes the binary form. Its own schema type cannot represent a registered schema: it drops
-//! the properties of primitive types, rounds numbers, and refuses invalid defaults, which Confluent's registry accepts.
+//! the properties of primitive types, rounds numbers, and refuses invalid defaults, which stored schemas can have.
 //! A schema is therefore held as a graph of types, and the library parses only the part that determines the bytes.
 //!
 //! The library has large stack frames. Converting the deepest value that is allowed needs a stack of 5 MiB in an
@@ -11,6 +11,7 @@ mod binary;
 mod compatibility;
 mod decode;
 mod encode;
+mod flaws;
 mod graph;
 mod json;
 mod logical;
@@ -19,6 +20,7 @@ mod print;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::sync::OnceLock;
 
 use self::binary::Codec;
@@ -35,6 +37,14 @@ pub struct AvroSchema {
 }
 
 impl AvroSchema {
+    /// The schema with the types of its references inlined, for `format=resolved`.
+    ///
+    /// # Errors
+    /// If that form is nested too deeply.
+    pub fn resolved(&self) -> Result<String, Error> {
+        print::resolved(&self.graph)
+    }
+
     fn codec(&self) -> Result<&Codec, Error> {
         self.codec.get_or_init(|| Codec::new(&self.graph)).as_ref().map_err(Error::clone)
     }
@@ -58,8 +68,13 @@ impl Schema for AvroSchema {
     }
 
     /// The order of properties never counts, because Karapace sorts them in the text that it stores.
+    /// Referenced types are inlined, because Java's serializer sends them so.
     fn identity(&self, normalize: bool) -> Vec<u8> {
         print::print(&self.graph, Style::Identity { sorts_aliases: normalize }).into_bytes()
+    }
+
+    fn flaws(&self) -> BTreeSet<String> {
+        flaws::find(&self.graph)
     }
 
     fn incompatibilities(&self, writer: &Self) -> Vec<Incompatibility> {

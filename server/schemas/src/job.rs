@@ -48,7 +48,7 @@ pub enum Task<'a> {
     Analyze,
     /// Compares with this writer's schema. The reply is for [`parse_incompatibilities`].
     Compare(&'a Source),
-    /// The reply is the Base64 descriptor of a Protobuf schema.
+    /// The reply is the Base64 descriptor of a Protobuf schema, or an Avro schema with its references inlined.
     Serialize,
     /// The first reply is empty, and shows that the schema is valid. Each further reply is the JSON of one value. The
     /// worker may end the job after any value, to keep the job short.
@@ -212,7 +212,7 @@ impl Executor {
         let source = read_source(input)?;
         let reply = match task {
             // A node analyzes all stored schemas in a row, which would only empty the cache.
-            ANALYZE => Parsed::new(format, &source).and_then(|schema| to_json(&schema.analyze())),
+            ANALYZE => Parsed::new(format, &source).and_then(|schema| to_json(&schema.analyze(&source)?)),
             COMPARE => self.compare(format, source, read_source(input)?),
             SERIALIZE => self.parse(format, source).and_then(|schema| schema.serialized()).map(String::into_bytes),
             DECODE => return self.decode(format, source, input, out, may_continue),

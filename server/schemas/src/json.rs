@@ -6,6 +6,7 @@
 
 mod arrays;
 mod decimal;
+mod dialect;
 mod document;
 mod explain;
 mod graph;

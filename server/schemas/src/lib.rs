@@ -9,6 +9,8 @@ pub mod job;
 pub mod json;
 pub mod protobuf;
 
+use std::collections::BTreeSet;
+
 /// The deepest nesting of a schema or a value (schema registry G18).
 pub const MAX_DEPTH: usize = 100;
 
@@ -31,13 +33,42 @@ pub enum Format {
     Json,
 }
 
+/// How a text numbers the Protobuf messages that follow a map (schema registry G22).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub enum Numbering {
+    /// The schema has no such message.
+    #[default]
+    Unaffected,
+    /// The entries of those maps are `message` blocks, so every reader counts them.
+    Explicit,
+    /// The text has `map<>` and no mark. Java's reader does not count the entries, but the other readers do.
+    Ambiguous,
+    /// The text has the mark, so every reader counts exactly its `message` blocks.
+    Marked,
+}
+
+/// The values by which a registry recognizes a schema.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct Fingerprints {
+    /// The SHA-256 hashes of [`Schema::identity`]: the plain one, then the normalized one.
+    pub forms: [[u8; 32]; 2],
+    /// The numbering of the text.
+    pub numbering: Numbering,
+    /// Unless the numbering is unaffected, a hash in which the positions of map entries do not count.
+    pub unnumbered: Option<[u8; 32]>,
+}
+
 /// The forms of a valid schema that a registry needs. Each array has the plain form, then the normalized one.
-#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Analysis {
     /// The results of [`Schema::text`].
     pub texts: [String; 2],
-    /// The SHA-256 hashes of [`Schema::identity`].
-    pub fingerprints: [[u8; 32]; 2],
+    /// The part that a registry keeps in memory.
+    pub fingerprints: Fingerprints,
+    /// For an explicit or ambiguous numbering, the marked texts that have the indexes which the sender writes.
+    pub marked_texts: Option<[String; 2]>,
+    /// The result of [`Schema::flaws`].
+    pub flaws: BTreeSet<String>,
 }
 
 /// The text of a schema, with every schema that it refers to.
@@ -92,6 +123,12 @@ pub trait Schema: Sized {
     /// and properties count; white space and the spelling that another registry chose do not. With `normalize`, the
     /// order of the parts that [`Schema::text`] sorts does not count either.
     fn identity(&self, normalize: bool) -> Vec<u8>;
+
+    /// The mistakes that a stored schema may have, but a new one may not (schema registry G23). The same mistake has
+    /// the same description in each version of a schema.
+    fn flaws(&self) -> BTreeSet<String> {
+        BTreeSet::new()
+    }
 
     /// The reasons why this schema cannot read data that was written with `writer`. Empty if it can.
     /// A case that cannot be proven compatible is reported. Returns at most [`MAX_INCOMPATIBILITIES`].

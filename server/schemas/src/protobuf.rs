@@ -1,7 +1,7 @@
 //! Protobuf schemas, in the syntaxes proto2 and proto3.
 //!
 //! A schema is one file. A client sends it as `.proto` text or as a `FileDescriptorProto` in base64. A record names
-//! its message by position in that file (the *message indexes*), so no form of a schema ever reorders messages.
+//! its message by position in that file (the *message indexes*), so every form of a schema keeps those positions.
 
 mod builtin;
 mod compatibility;
@@ -9,7 +9,9 @@ mod decode;
 mod encode;
 mod field;
 mod indexes;
+mod lenient;
 mod load;
+mod numbering;
 mod options;
 mod print;
 #[cfg(test)]
@@ -21,7 +23,8 @@ use base64::prelude::BASE64_STANDARD;
 use prost_reflect::{FileDescriptor, MessageDescriptor};
 
 use self::load::{Import, Loader};
-use crate::{Error, Incompatibility, Schema, Source};
+use self::numbering::MovedEntries;
+use crate::{Error, Incompatibility, Numbering, Schema, Source};
 
 /// One Protobuf file, with every file that it imports.
 ///
@@ -41,6 +44,34 @@ impl ProtobufSchema {
     pub fn serialized(&self) -> String {
         BASE64_STANDARD.encode(load::serialize(&self.file, &self.imports))
     }
+
+    /// The normalized identity, without the positions of the map entries.
+    pub(crate) fn unnumbered_identity(&self) -> Vec<u8> {
+        print::unnumbered_identity(&self.file, &self.imports).into_bytes()
+    }
+
+    /// Returns the numbering of this schema, which was parsed from `source`, and [`crate::Analysis::marked_texts`].
+    ///
+    /// The sender of a descriptor counts all map entries. The sender of a text counts its blocks, but with
+    /// `normalize.schemas`, Java's serializer skips the blocks of entries.
+    pub(crate) fn numbering(&self, source: &Source) -> Result<(Numbering, Option<[String; 2]>), Error> {
+        if numbering::is_marked(&self.text) {
+            return Ok((Numbering::Marked, None));
+        }
+        if !numbering::depends_on_entries(&self.file) {
+            return Ok((Numbering::Unaffected, None));
+        }
+        if load::is_descriptor(&source.text) {
+            let text = print::marked_text(&self.file, &self.imports, false);
+            return Ok((Numbering::Ambiguous, Some([text.clone(), text])));
+        }
+        let mut loader = Loader::new(&source.references);
+        let (by_blocks, _) = loader.load_schema(&self.text, MovedEntries::Implicit)?;
+        let (without_entries, _) = loader.load_schema(&self.text, MovedEntries::All)?;
+        let is_explicit = print::identity(&by_blocks, &self.imports, false).as_bytes() == self.identity(false);
+        let texts = [numbering::marked(&self.text), print::marked_text(&without_entries, &self.imports, false)];
+        Ok((if is_explicit { Numbering::Explicit } else { Numbering::Ambiguous }, Some(texts)))
+    }
 }
 
 impl Schema for ProtobufSchema {
@@ -49,7 +80,8 @@ impl Schema for ProtobufSchema {
             return Err(Error("the schema is empty; expected .proto text or a file descriptor in base64".to_owned()));
         }
         let mut loader = Loader::new(&source.references);
-        let (file, imports) = loader.load_schema(&source.text)?;
+        let moved = if numbering::is_marked(&source.text) { MovedEntries::Implicit } else { MovedEntries::None };
+        let (file, imports) = loader.load_schema(&source.text, moved)?;
         if !load::is_descriptor(&source.text) {
             return Ok(Self { file, imports, text: source.text.clone() });
         }
@@ -57,7 +89,7 @@ impl Schema for ProtobufSchema {
         let invalid = |reason: &str| Error(format!("the file descriptor has no equivalent .proto text: {reason}"));
         let text = print::text(&file, &imports, false);
         let identity = print::identity(&file, &imports, false);
-        let (file, imports) = loader.load_schema(&text).map_err(|error| invalid(&error.0))?;
+        let (file, imports) = loader.load_schema(&text, moved).map_err(|error| invalid(&error.0))?;
         if print::identity(&file, &imports, false) != identity {
             return Err(invalid("expected a descriptor that a Protobuf compiler generated"));
         }
@@ -65,7 +97,11 @@ impl Schema for ProtobufSchema {
     }
 
     fn text(&self, normalize: bool) -> String {
-        if normalize { print::text(&self.file, &self.imports, true) } else { self.text.clone() }
+        match normalize {
+            true if numbering::is_marked(&self.text) => print::marked_text(&self.file, &self.imports, true),
+            true => print::text(&self.file, &self.imports, true),
+            false => self.text.clone(),
+        }
     }
 
     fn identity(&self, normalize: bool) -> Vec<u8> {
@@ -76,9 +112,12 @@ impl Schema for ProtobufSchema {
         compatibility::compare(&self.file, &writer.file)
     }
 
-    fn decode(&self, mut data: &[u8]) -> Result<String, Error> {
-        let message = indexes::read(&self.file, &mut data)?;
-        decode::to_json(message, data)
+    fn decode(&self, data: &[u8]) -> Result<String, Error> {
+        let mut content = data;
+        match indexes::read(&self.file, &mut content) {
+            Ok(message) => decode::to_json(message, content),
+            Err(error) => decode::to_json(indexes::implied_message(&self.file, data).ok_or(error)?, data),
+        }
     }
 
     fn encode(&self, json: &str, message: Option<&str>) -> Result<Vec<u8>, Error> {

@@ -18,7 +18,7 @@ use engine_runtime::io::{Instant, Io};
 use registry::{
     Brokers, Error, Follower, ParseError, Parsers, Permissions, Publisher, Request, Scope, Session, Store, View,
 };
-use schemas::{Analysis, Format, Incompatibility, Source};
+use schemas::{Analysis, Fingerprints, Format, Incompatibility, Source};
 use serde_json::{Value, json};
 use testkit::TestRng;
 use wire::protocol::messages::corelog_schemas::{CorelogSchemasRequest, CorelogSchemasResponse};
@@ -87,14 +87,15 @@ impl Parsers for Lenient {
     fn analyze(&self, _: Format, source: &Source) -> Result<Analysis, ParseError> {
         let mut fingerprint = [0; 32];
         fingerprint[..source.text.len()].copy_from_slice(source.text.as_bytes());
-        Ok(Analysis { texts: [source.text.clone(), source.text.clone()], fingerprints: [fingerprint; 2] })
+        let fingerprints = Fingerprints { forms: [fingerprint; 2], ..Fingerprints::default() };
+        Ok(Analysis { texts: [source.text.clone(), source.text.clone()], fingerprints, ..Analysis::default() })
     }
 
     fn compare(&self, _: Format, _: &Source, _: &Source) -> Result<Vec<Incompatibility>, ParseError> {
         Ok(Vec::new())
     }
 
-    fn serialize(&self, _: &Source) -> Result<String, ParseError> {
+    fn serialize(&self, _: Format, _: &Source) -> Result<String, ParseError> {
         unreachable!("the workload has no Protobuf schemas")
     }
 

@@ -6,6 +6,7 @@ mod delete;
 mod import;
 mod register;
 mod show;
+mod unusable;
 
 use clap::{Args, Subcommand};
 
@@ -71,20 +72,21 @@ enum SchemaCommand {
     Config(config::ConfigArgs),
     /// Delete a subject or one version. Without --permanent, its records can still be decoded
     Delete(delete::DeleteArgs),
-    /// Show whether the built-in registry accepts changes, and its size
+    /// Show whether the built-in registry accepts changes, its size, and the schemas that it cannot parse
     Status,
     /// Make the built-in registry the only writer of the topic _schemas
     ///
     /// Run this after you have stopped the registry that wrote the topic, or after the promotion of its mirror
     TakeOver {
-        /// Take over even if the topic has records that Corelog skips, such as those of contexts
+        /// Take over even if the topic has unusable schemas, or records that Corelog skips, such as those of contexts
         #[arg(long)]
         force: bool,
     },
     /// Copy all subjects of another registry, with the same ids and versions
     ///
     /// Also copies soft-deleted versions and compatibility levels. Changes nothing if an id or a version names another
-    /// schema here. Run it again to continue or to catch up. The exit status is 3 if something cannot be copied
+    /// schema here. Run it again to continue or to catch up. The exit status is 3 if something cannot be copied or
+    /// parsed
     Import(import::ImportArgs),
 }
 

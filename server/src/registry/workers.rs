@@ -72,9 +72,9 @@ impl Workers {
         job::parse_incompatibilities(&reply).ok_or_else(malformed)
     }
 
-    /// Returns the file descriptor of a Protobuf schema in Base64.
-    pub(crate) fn serialize(&self, source: &Source) -> Result<String, WorkerError> {
-        to_text(self.run(Job { format: Format::Protobuf, source, task: Task::Serialize })?)
+    /// Returns the file descriptor of a Protobuf schema in Base64, or an Avro schema with its references inlined.
+    pub(crate) fn serialize(&self, format: Format, source: &Source) -> Result<String, WorkerError> {
+        to_text(self.run(Job { format, source, task: Task::Serialize })?)
     }
 
     /// Converts `json` to the data that follows the schema id in a record. `message` names a Protobuf message.

@@ -170,6 +170,26 @@ fn the_topic_of_another_registry_is_read_only_until_it_is_taken_over() {
 }
 
 #[test]
+fn unusable_schemas_are_listed_before_a_move() {
+    let node = Node::start("schema-unusable");
+    let kafka = Cli::new(node.broker.address);
+    kafka.ok("topic create _schemas --partitions 1 --config cleanup.policy=compact");
+    for (id, text) in [(1, MONEY), (2, "edition = '2023';")] {
+        let key = json!({ "keytype": "SCHEMA", "subject": "s", "version": id, "magic": 1 });
+        let value = json!({ "id": id, "schemaType": "PROTOBUF", "schema": text }).to_string();
+        kafka.run_with_input(&format!("topic produce _schemas --key {key}"), value.as_bytes()).expect_status(0);
+    }
+    let line = "Unusable schemas:\n  version 2 of subject s (id 2): <schema>: Protobuf editions are not supported";
+    assert!(node.cli.ok("schema status").contains(line));
+    let target = Node::start("schema-unusable-target");
+    let planned = target.cli.run(&format!("schema import --from {} --dry-run", node.url)).expect_status(3);
+    assert!(planned.stdout.contains(line), "{planned:?}");
+    node.cli.fails("schema take-over", 1, line);
+    assert_eq!(node.cli.json("schema status")["state"], "foreign");
+    assert_eq!(node.cli.json("schema take-over --force")["unusable"][0]["id"], 2);
+}
+
+#[test]
 #[ignore = "long"]
 fn an_import_keeps_every_id_and_catches_up() {
     let source = Node::start("schema-import-source");

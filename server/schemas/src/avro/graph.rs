@@ -9,8 +9,8 @@ use super::logical::Logical;
 /// An index into [`Graph::nodes`].
 pub(super) type NodeId = usize;
 
-/// A name is used only after its definition begins. Following the definitions in the order of their ids therefore
-/// nests no deeper than the text did.
+/// A named type gets its node at its first use. Following the definitions in the order of their ids therefore nests no
+/// deeper than the parser did.
 #[derive(Debug, Default)]
 pub(super) struct Graph {
     pub(super) nodes: Vec<Node>,

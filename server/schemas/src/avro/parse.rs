@@ -1,7 +1,7 @@
 //! Builds the graph of a schema by the rules of Avro's Java parser.
 //!
-//! Defaults, aliases and namespaces are not validated: registries hold schemas with invalid ones, and applications
-//! keep registering those schemas.
+//! Defaults, aliases and namespaces are not validated here, because registries hold schemas with invalid ones.
+//! [`super::flaws`] has the further rules for a new schema.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,29 +20,55 @@ const TYPE_ATTRIBUTES: [&str; 10] =
 const FIELD_ATTRIBUTES: [&str; 6] = ["name", "type", "doc", "default", "order", "aliases"];
 
 pub(super) fn parse(source: &Source) -> Result<Graph, Error> {
-    let mut parser = Parser::default();
+    let mut graph = Graph::default();
     for reference in &source.references {
         let name = &reference.name;
-        parser.document(&reference.text).map_err(|error| Error(format!("in the reference {name}: {error}")))?;
+        Parser::document(&mut graph, &reference.text)
+            .map_err(|error| Error(format!("in the reference {name}: {error}")))?;
     }
-    parser.graph.first_own = parser.graph.nodes.len();
-    parser.graph.root = parser.document(&source.text).map_err(Error)?;
-    Ok(parser.graph)
+    graph.first_own = graph.nodes.len();
+    graph.root = Parser::document(&mut graph, &source.text).map_err(Error)?;
+    Ok(graph)
 }
 
-#[derive(Default)]
-struct Parser {
-    graph: Graph,
+/// The first definition of each full name in a document.
+type Definitions<'a> = BTreeMap<String, &'a Json>;
+
+fn collect_definitions<'a>(json: &'a Json, namespace: &str, found: &mut Definitions<'a>) {
+    match (json, optional_string(json, "type")) {
+        (Json::Array(branches), _) => branches.iter().for_each(|it| collect_definitions(it, namespace, found)),
+        (_, Some("array")) => json.get("items").into_iter().for_each(|it| collect_definitions(it, namespace, found)),
+        (_, Some("map")) => json.get("values").into_iter().for_each(|it| collect_definitions(it, namespace, found)),
+        (_, Some("record" | "error" | "enum" | "fixed")) => {
+            let Ok(Named { name, .. }) = named(json, namespace) else { return };
+            found.entry(name.clone()).or_insert(json);
+            let types = required_array(json, "fields").unwrap_or_default().iter().filter_map(|it| it.get("type"));
+            types.for_each(|it| collect_definitions(it, split_name(&name).0, found));
+        }
+        _ => {}
+    }
+}
+
+/// Adds the types of one document to a graph. A type that is used before its definition is parsed at that use.
+struct Parser<'a> {
+    graph: &'a mut Graph,
+    definitions: Definitions<'a>,
+    /// The definitions whose parsing has begun, by their addresses.
+    begun: BTreeMap<*const Json, NodeId>,
     /// The records whose fields are being parsed, outermost first.
     open_records: Vec<NodeId>,
     /// The innermost field that is being parsed, as its record and its name.
     field: Option<(NodeId, String)>,
 }
 
-impl Parser {
-    fn document(&mut self, text: &str) -> Result<NodeId, String> {
-        self.node(&Json::parse(text)?, "", 0).map_err(|error| match &self.field {
-            Some((record, field)) => format!("field {}.{field:.100}: {error}", self.graph[*record].path_name()),
+impl Parser<'_> {
+    fn document(graph: &mut Graph, text: &str) -> Result<NodeId, String> {
+        let json = Json::parse(text)?;
+        let mut definitions = Definitions::new();
+        collect_definitions(&json, "", &mut definitions);
+        let mut parser = Parser { graph, definitions, begun: BTreeMap::new(), open_records: Vec::new(), field: None };
+        parser.node(&json, "", 0).map_err(|error| match &parser.field {
+            Some((record, field)) => format!("field {}.{field:.100}: {error}", parser.graph[*record].path_name()),
             None => error,
         })
     }
@@ -66,7 +92,7 @@ impl Parser {
             ("map", Json::Object(_)) => Kind::Map(self.node(required(json, "values")?, namespace, depth + 1)?),
             _ => match Kind::primitive(keyword) {
                 Some(kind) => kind,
-                None => return self.find(keyword, namespace),
+                None => return self.find(keyword, namespace, depth),
             },
         };
         Ok(self.add(kind, None, json))
@@ -83,12 +109,16 @@ impl Parser {
     }
 
     /// A simple name is looked up in the enclosing namespace, and then in the empty namespace.
-    fn find(&self, name: &str, namespace: &str) -> Result<NodeId, String> {
+    fn find(&mut self, name: &str, namespace: &str, depth: usize) -> Result<NodeId, String> {
         let full = full_name(name, namespace);
-        let found = self.graph.names.get(&full).or_else(|| self.graph.names.get(name));
-        found.copied().ok_or_else(|| {
-            format!("the type {full:.200} is unknown; define it before its first use, or add a reference to it")
-        })
+        let names = [full.as_str(), name];
+        if let Some(id) = names.iter().find_map(|name| self.graph.names.get(*name)) {
+            return Ok(*id);
+        }
+        match names.iter().find_map(|name| Some((name, *self.definitions.get(*name)?))) {
+            Some((name, json)) => self.node(json, split_name(name).0, depth),
+            None => Err(format!("the type {full:.200} is unknown; define it, or add a reference to it")),
+        }
     }
 
     fn union(&mut self, branches: &[Json], namespace: &str, depth: usize) -> Result<NodeId, String> {
@@ -110,6 +140,9 @@ impl Parser {
 
     /// A name may be defined again with the same content. That happens when two references contain the same type.
     fn definition(&mut self, json: &Json, keyword: &str, namespace: &str, depth: usize) -> Result<NodeId, String> {
+        if let Some(id) = self.begun.get(&std::ptr::from_ref(json)) {
+            return Ok(*id);
+        }
         let named = named(json, namespace)?;
         let name = named.name.clone();
         let kind = match keyword {
@@ -119,6 +152,7 @@ impl Parser {
         };
         let id = self.add(kind, Some(named), json);
         let first = *self.graph.names.entry(name.clone()).or_insert(id);
+        self.begun.insert(json, first);
         if self.open_records.contains(&first) {
             return Err(format!("the type {name} is defined again inside itself; refer to it by its name"));
         }
@@ -162,7 +196,7 @@ impl Parser {
 
     /// Compares two definitions. As in Java, documentation, aliases and an enum's default do not count.
     fn has_same_content(&self, first: NodeId, second: NodeId) -> bool {
-        let graph = &self.graph;
+        let graph = &*self.graph;
         let is_same_type = |a: NodeId, b: NodeId| {
             a == b || graph[a].named.is_none() && graph[b].named.is_none() && self.has_same_content(a, b)
         };

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 
 use super::graph::{Field, Graph, Kind, Named, Node, NodeId, full_name, split_name};
 use super::json::{Json, push_key, push_separator, push_string};
+use crate::{Error, MAX_DEPTH};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Style {
@@ -19,9 +20,16 @@ pub(super) enum Style {
 const CANONICAL: Style = Style::Identity { sorts_aliases: true };
 
 pub(super) fn print(graph: &Graph, style: Style) -> String {
-    let mut printer = Printer { graph, style, defined: BTreeSet::new(), out: String::new() };
-    printer.node(graph.root, "");
-    printer.out
+    Printer::run(graph, style, matches!(style, Style::Identity { .. })).out
+}
+
+/// Prints a text that needs no references.
+pub(super) fn resolved(graph: &Graph) -> Result<String, Error> {
+    let printer = Printer::run(graph, Style::Original, true);
+    if printer.needs_references {
+        return Err(Error(format!("with its references inlined, the schema is nested deeper than {MAX_DEPTH} levels")));
+    }
+    Ok(printer.out)
 }
 
 /// Returns a text that is equal for equal sets of properties.
@@ -92,14 +100,31 @@ struct Printer<'a> {
     style: Style,
     /// The named types whose definition has begun in `out`.
     defined: BTreeSet<NodeId>,
+    /// True if a referenced type is defined at its first use, unless that is deeper than a text may be.
+    inlines: bool,
+    /// True if `out` uses a type before any definition of it.
+    needs_references: bool,
+    /// The number of types around the next one.
+    depth: usize,
     out: String,
 }
 
-impl Printer<'_> {
+impl<'a> Printer<'a> {
+    fn run(graph: &'a Graph, style: Style, inlines: bool) -> Self {
+        let defined = BTreeSet::new();
+        let mut printer =
+            Self { graph, style, defined, inlines, needs_references: false, depth: 0, out: String::new() };
+        printer.node(graph.root, "");
+        printer
+    }
+
     fn node(&mut self, id: NodeId, namespace: &str) {
         let node = &self.graph[id];
+        let may_define = id >= self.graph.first_own || self.inlines && self.depth <= MAX_DEPTH;
+        self.depth += 1;
         match (&node.kind, &node.named) {
-            (_, Some(named)) if id < self.graph.first_own || !self.defined.insert(id) => {
+            (_, Some(named)) if !may_define || !self.defined.insert(id) => {
+                self.needs_references |= !self.defined.contains(&id);
                 self.reference(&named.name, namespace);
             }
             (_, Some(named)) => self.definition(node, named, namespace),
@@ -123,6 +148,7 @@ impl Printer<'_> {
                 self.end_object(&node.properties);
             }
         }
+        self.depth -= 1;
     }
 
     /// Prints the shortest name that finds the type from within `enclosing_namespace`.

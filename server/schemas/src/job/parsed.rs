@@ -5,7 +5,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use crate::avro::AvroSchema;
 use crate::json::JsonSchema;
 use crate::protobuf::ProtobufSchema;
-use crate::{Analysis, Error, Format, Incompatibility, Schema, Source};
+use crate::{Analysis, Error, Fingerprints, Format, Incompatibility, Numbering, Schema, Source};
 
 pub(super) enum Parsed {
     Avro(Box<AvroSchema>),
@@ -33,11 +33,24 @@ impl Parsed {
         })
     }
 
-    pub(super) fn analyze(&self) -> Analysis {
-        with_schema!(self, schema => Analysis {
+    pub(super) fn analyze(&self, source: &Source) -> Result<Analysis, Error> {
+        let (numbering, marked_texts) = match self {
+            Parsed::Protobuf(schema) => schema.numbering(source)?,
+            _ => Default::default(),
+        };
+        let unnumbered = match self {
+            Parsed::Protobuf(schema) if numbering != Numbering::Unaffected => {
+                Some(sha256(&schema.unnumbered_identity()))
+            }
+            _ => None,
+        };
+        let forms = with_schema!(self, schema => [false, true].map(|normalize| sha256(&schema.identity(normalize))));
+        Ok(with_schema!(self, schema => Analysis {
             texts: [false, true].map(|normalize| schema.text(normalize)),
-            fingerprints: [false, true].map(|normalize| sha256(&schema.identity(normalize))),
-        })
+            fingerprints: Fingerprints { forms, numbering, unnumbered },
+            marked_texts,
+            flaws: schema.flaws(),
+        }))
     }
 
     pub(super) fn incompatibilities(&self, writer: &Parsed) -> Result<Vec<Incompatibility>, Error> {
@@ -52,7 +65,8 @@ impl Parsed {
     pub(super) fn serialized(&self) -> Result<String, Error> {
         match self {
             Parsed::Protobuf(schema) => Ok(schema.serialized()),
-            _ => Err(Error("Only a Protobuf schema has a serialized form".to_owned())),
+            Parsed::Avro(schema) => schema.resolved(),
+            Parsed::Json(_) => Err(Error("A JSON schema has only one form".to_owned())),
         }
     }
 

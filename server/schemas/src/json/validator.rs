@@ -4,6 +4,7 @@ use jsonschema::error::ValidationErrorKind;
 use jsonschema::{Draft, ValidationError, Validator};
 use serde_json::{Map, Value, json};
 
+use super::dialect::from_java;
 use super::graph::{ANYTHING, Graph, Keyword, Kind, NOTHING, NodeId};
 use crate::Error;
 
@@ -34,14 +35,24 @@ fn escape_hyphens(pattern: &str) -> String {
     escaped
 }
 
-/// A regular expression in the dialect of JSON Schema.
+/// Compiles a pattern, and returns it with the spelling that the library has accepted.
+fn compile_pattern(text: &str) -> Option<(Validator, String)> {
+    let attempt = |spelling: String| Some((compile(&json!({ "pattern": spelling })).ok()?, spelling));
+    attempt(escape_hyphens(text)).or_else(|| attempt(from_java(&escape_hyphens(text))))
+}
+
+fn library_spelling(pattern: &str) -> String {
+    compile_pattern(pattern).map_or_else(|| pattern.to_owned(), |(_, spelling)| spelling)
+}
+
+/// A regular expression in the dialect of JSON Schema, or else in that of Java.
 #[derive(Debug)]
 pub(super) struct Pattern(Validator);
 
 impl Pattern {
     /// Returns `None` if `text` is not a supported regular expression.
     pub(super) fn new(text: &str) -> Option<Self> {
-        compile(&json!({ "pattern": escape_hyphens(text) })).ok().map(Self)
+        compile_pattern(text).map(|(validator, _)| Self(validator))
     }
 
     /// Whether a part of `text` matches. `None` if the match was given up after too much backtracking.
@@ -113,7 +124,7 @@ fn definition(graph: &Graph, id: NodeId) -> serde_json::Result<Value> {
                 set(&name, limit.to_string().parse()?);
             }
         }
-        Keyword::Pattern(text) => set("pattern", escape_hyphens(text).into()),
+        Keyword::Pattern(text) => set("pattern", library_spelling(text).into()),
         Keyword::Items { prefix } => {
             set_children(&["items"], &children[*prefix..]);
             if *prefix > 0 {
@@ -125,7 +136,7 @@ fn definition(graph: &Graph, id: NodeId) -> serde_json::Result<Value> {
             set_children(&["additionalProperties"], &children[names.len() + patterns.len()..]);
             set("properties", Value::Object(object(names, &children)));
             if !patterns.is_empty() {
-                let patterns = Vec::from_iter(patterns.iter().map(|pattern| escape_hyphens(pattern)));
+                let patterns = Vec::from_iter(patterns.iter().map(|pattern| library_spelling(pattern)));
                 set("patternProperties", Value::Object(object(&patterns, &children[names.len()..])));
             }
         }

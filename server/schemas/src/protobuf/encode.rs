@@ -89,7 +89,7 @@ fn fields(descriptor: &MessageDescriptor, object: Object, position: &Position) -
     let mut oneofs = BTreeSet::new();
     for (name, json) in object {
         let position = position.field(&name);
-        let declared = descriptor.get_field_by_name(&name).or_else(|| descriptor.get_field_by_json_name(&name));
+        let declared = Field::find(descriptor, &name);
         let extension = || descriptor.get_extension_by_json_name(&name).map(Field::Extension);
         let field = declared.map(Field::Declared).or_else(extension);
         let field = field.ok_or_else(|| position.error(format!("{} has no such field", descriptor.full_name())))?;

@@ -6,6 +6,8 @@ use prost_reflect::{
     DynamicMessage, ExtensionDescriptor, FieldDescriptor, Kind, MessageDescriptor, OneofDescriptor, Value,
 };
 
+use super::lenient::declared_name;
+
 /// A field that a message declares, or that an `extend` block adds to it.
 #[derive(Clone, Debug)]
 pub(super) enum Field {
@@ -25,6 +27,12 @@ impl Field {
         Self::declared(message).chain(message.extensions().map(Self::Extension))
     }
 
+    /// The declared field of `message` that has this name, or else this JSON name.
+    pub(super) fn find(message: &MessageDescriptor, name: &str) -> Option<FieldDescriptor> {
+        let with_suffix = || message.fields().find(|it| declared_name(it.name()) == name);
+        message.get_field_by_name(name).or_else(with_suffix).or_else(|| message.get_field_by_json_name(name))
+    }
+
     pub(super) fn proto(&self) -> &FieldDescriptorProto {
         match self {
             Self::Declared(field) => field.field_descriptor_proto(),
@@ -35,7 +43,7 @@ impl Field {
     /// The name in JSON values and in errors. An extension has its full name in square brackets.
     pub(super) fn name(&self) -> &str {
         match self {
-            Self::Declared(field) => field.name(),
+            Self::Declared(field) => declared_name(field.name()),
             Self::Extension(field) => field.json_name(),
         }
     }

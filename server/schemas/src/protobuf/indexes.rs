@@ -4,7 +4,7 @@
 //! message of the file. A count of zero is short for `[0]`.
 
 use prost_reflect::prost::encoding::{decode_varint, encode_varint};
-use prost_reflect::{FileDescriptor, MessageDescriptor};
+use prost_reflect::{DynamicMessage, FileDescriptor, MessageDescriptor};
 
 use crate::{Error, MAX_DEPTH};
 
@@ -23,6 +23,14 @@ pub(super) fn read(file: &FileDescriptor, data: &mut &[u8]) -> Result<MessageDes
     };
     let message = file.messages().nth(indexes[0]).and_then(|outermost| indexes[1..].iter().try_fold(outermost, child));
     message.ok_or_else(|| Error(format!("the schema has no message with the indexes {indexes:?}")))
+}
+
+/// Returns the first message of the file, if all of `data` consists of its fields. The registry client of KafkaJS
+/// writes that message without indexes. A count of up to three indexes is never a valid tag of a field.
+pub(super) fn implied_message(file: &FileDescriptor, data: &[u8]) -> Option<MessageDescriptor> {
+    let first = file.messages().next()?;
+    let message = DynamicMessage::decode(first.clone(), data).ok()?;
+    message.unknown_fields().next().is_none().then_some(first)
 }
 
 /// Returns the encoded indexes of `message`.

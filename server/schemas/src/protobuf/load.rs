@@ -10,10 +10,11 @@ use base64::prelude::BASE64_STANDARD_NO_PAD;
 use prost_reflect::prost::Message;
 use prost_reflect::prost::encoding::DecodeContext;
 use prost_reflect::prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorProto, UninterpretedOption};
-use prost_reflect::{DescriptorPool, FileDescriptor, UnknownField};
+use prost_reflect::{DescriptorError, DescriptorPool, FileDescriptor, UnknownField};
 use protox::file::{File, FileResolver, GoogleFileResolver};
 
-use super::{builtin, validate};
+use super::numbering::MovedEntries;
+use super::{builtin, lenient, validate};
 use crate::{Error, MAX_DEPTH, Referenced};
 
 /// The name of the schema's own file in errors and in the pool. No file may import it.
@@ -31,6 +32,15 @@ const HEADER_FIELDS: [u32; 6] = [1, 3, 9, 10, 11, 12];
 pub(super) struct Import {
     pub(super) kind: ImportKind,
     pub(super) path: String,
+    /// If no file has this path, the references that take its place.
+    substitutes: Option<Vec<String>>,
+}
+
+impl Import {
+    /// The names under which the imported files are loaded.
+    fn files(&self) -> &[String] {
+        self.substitutes.as_deref().unwrap_or(std::slice::from_ref(&self.path))
+    }
 }
 
 /// The modifier of an import, in the order in which imports are printed.
@@ -50,7 +60,7 @@ struct ParsedFile {
 
 /// Loads the imports of a schema, each of them once.
 pub(super) struct Loader<'a> {
-    references: BTreeMap<&'a str, &'a str>,
+    references: &'a [Referenced],
     /// The imported files. The schema's own file is added to a copy.
     pool: DescriptorPool,
     /// For each file in `pool`, the files that it imports publicly, directly or not.
@@ -62,34 +72,46 @@ pub(super) struct Loader<'a> {
 impl<'a> Loader<'a> {
     /// If two references have the same name, the later one counts.
     pub(super) fn new(references: &'a [Referenced]) -> Self {
-        let references = references.iter().map(|it| (it.name.as_str(), it.text.as_str())).collect();
         Self { references, pool: DescriptorPool::new(), exports: BTreeMap::new(), chain: Vec::new() }
     }
 
     /// Compiles the schema's own file. Returns it with its declared imports.
-    pub(super) fn load_schema(&mut self, text: &str) -> Result<(FileDescriptor, Vec<Import>), Error> {
-        let parsed = parse(SCHEMA_FILE, text)?;
+    pub(super) fn load_schema(
+        &mut self,
+        text: &str,
+        moved: MovedEntries,
+    ) -> Result<(FileDescriptor, Vec<Import>), Error> {
+        let parsed = parse(SCHEMA_FILE, text, moved)?;
         let imports = self.load_imports(SCHEMA_FILE, &parsed.proto)?;
         let encoded = self.flatten_imports(SCHEMA_FILE, parsed, &imports);
         let mut pool = self.pool.clone();
-        add_file(&mut pool, SCHEMA_FILE, &encoded)?;
+        add_file(&mut pool, SCHEMA_FILE, encoded, &imports)?;
         let file = pool.get_file_by_name(SCHEMA_FILE).expect("the file was just added");
         Ok((file, imports))
     }
 
     fn load_imports(&mut self, name: &str, proto: &FileDescriptorProto) -> Result<Vec<Import>, Error> {
         self.chain.push(name.to_owned());
-        let imports = declared_imports(proto);
-        for import in &imports {
-            self.load_import(&import.path)?;
+        let mut imports = declared_imports(proto);
+        // Confluent's registry looks for a type in all references, whatever their names. A file's own precede it.
+        let references = self.references;
+        let earlier = references.iter().map(|it| &it.name).take_while(|it| *it != name);
+        let mut unnamed = earlier.filter(|it| !proto.dependency.contains(it));
+        for import in &mut imports {
+            if !self.load_import(&import.path)? {
+                let substitutes = BTreeSet::from_iter(unnamed.by_ref().cloned());
+                substitutes.iter().try_for_each(|it| self.load_import(it).map(drop))?;
+                import.substitutes = Some(Vec::from_iter(substitutes));
+            }
         }
         self.chain.pop();
         Ok(imports)
     }
 
-    fn load_import(&mut self, name: &str) -> Result<(), Error> {
+    /// Returns false if no file has this name.
+    fn load_import(&mut self, name: &str) -> Result<bool, Error> {
         if self.exports.contains_key(name) {
-            return Ok(());
+            return Ok(true);
         }
         if self.chain.iter().any(|it| it == name) {
             return Err(Error(format!("the imports form a cycle: {} -> {name}", self.chain.join(" -> "))));
@@ -97,34 +119,33 @@ impl<'a> Loader<'a> {
         if self.chain.len() > MAX_DEPTH {
             return Err(Error(format!("{name}: imports are nested deeper than {MAX_DEPTH} levels")));
         }
-        let parsed = self.open(name)?;
+        let Some(parsed) = self.open(name)? else { return Ok(false) };
         let imports = self.load_imports(name, &parsed.proto)?;
         let encoded = self.flatten_imports(name, parsed, &imports);
-        add_file(&mut self.pool, name, &encoded)?;
+        add_file(&mut self.pool, name, encoded, &imports)?;
         let exports = self.visible_files(imports.iter().filter(|it| it.kind == ImportKind::Public));
         self.exports.insert(name.to_owned(), exports);
-        Ok(())
+        Ok(true)
     }
 
-    fn open(&self, name: &str) -> Result<ParsedFile, Error> {
-        if let Some(text) = self.references.get(name) {
-            return parse(name, text);
+    fn open(&self, name: &str) -> Result<Option<ParsedFile>, Error> {
+        if let Some(reference) = self.references.iter().rfind(|it| it.name == name) {
+            return parse(name, &reference.text, MovedEntries::None).map(Some);
         }
         if let Some(text) = builtin::text(name) {
-            return parse(name, &text);
+            return parse(name, &text, MovedEntries::None).map(Some);
         }
-        let missing = |_| Error(format!("the import \"{name}\" was not found; add a reference with that name"));
-        let proto = FileDescriptorProto::from(GoogleFileResolver::new().open_file(name).map_err(missing)?);
-        Ok(ParsedFile { encoded: proto.encode_to_vec(), proto })
+        let proto = GoogleFileResolver::new().open_file(name).ok().map(FileDescriptorProto::from);
+        Ok(proto.map(|proto| ParsedFile { encoded: proto.encode_to_vec(), proto }))
     }
 
     /// The files whose declarations `imports` make visible. The imports must be loaded.
     fn visible_files<'i>(&self, imports: impl Iterator<Item = &'i Import>) -> BTreeSet<String> {
         let mut files = BTreeSet::new();
-        for import in imports {
+        for file in imports.flat_map(Import::files) {
             // If the file is there already, so are its exports.
-            if files.insert(&import.path) {
-                files.extend(self.exports.get(&import.path).into_iter().flatten());
+            if files.insert(file) {
+                files.extend(self.exports.get(file).into_iter().flatten());
             }
         }
         files.into_iter().cloned().collect()
@@ -143,25 +164,43 @@ impl<'a> Loader<'a> {
     }
 }
 
-fn add_file(pool: &mut DescriptorPool, name: &str, encoded: &[u8]) -> Result<(), Error> {
-    pool.decode_file_descriptor_proto(encoded).map_err(|error| match error.line().zip(error.column()) {
-        Some((line, column)) => Error(format!("{name}:{}:{}: {error}", line + 1, column + 1)),
-        None => Error(format!("{name}: {error}")),
-    })
+fn add_file(pool: &mut DescriptorPool, name: &str, encoded: Vec<u8>, imports: &[Import]) -> Result<(), Error> {
+    let Err(error) = link(pool, encoded) else { return Ok(()) };
+    let position = error.line().zip(error.column()).map(|(line, column)| format!(":{}:{}", line + 1, column + 1));
+    let missing = imports.iter().find(|it| it.substitutes.is_some());
+    let remedy =
+        missing.map(|it| format!("; the import \"{}\" was not found; add a reference with that name", it.path));
+    Err(Error(format!("{name}{}: {error}{}", position.unwrap_or_default(), remedy.unwrap_or_default())))
 }
 
-/// Encodes `file` with its declared imports and without source positions.
+/// Adds a file to `pool`, and sets the options aside that do not resolve.
+fn link(pool: &mut DescriptorPool, mut encoded: Vec<u8>) -> Result<(), DescriptorError> {
+    // A failed attempt leaves its extensions in the pool, so the next one starts from a new pool.
+    let mut clean = DescriptorPool::new();
+    while let Err(error) = pool.decode_file_descriptor_proto(encoded.as_slice()) {
+        encoded = error.path().and_then(|path| lenient::set_option_aside(&encoded, path)).ok_or(error)?;
+        let copied = clean.files().len();
+        pool.files()
+            .skip(copied)
+            .try_for_each(|it| clean.decode_file_descriptor_proto(it.encode_to_vec().as_slice()))?;
+        pool.clone_from(&clean);
+    }
+    Ok(())
+}
+
+/// Encodes `file` without source positions, and with the imports under the names that a client loads.
 pub(super) fn serialize(file: &FileDescriptor, imports: &[Import]) -> Vec<u8> {
-    let positions = |kind| (0..).zip(imports).filter(|(_, it)| it.kind == kind).map(|(index, _)| index).collect();
+    let files = || imports.iter().flat_map(|import| import.files().iter().map(|name| (import.kind, name)));
+    let positions = |kind| (0..).zip(files()).filter(|(_, it)| it.0 == kind).map(|(index, _)| index).collect();
     let header = FileDescriptorProto {
         name: Some("default".to_owned()),
-        dependency: imports.iter().map(|it| it.path.clone()).collect(),
+        dependency: files().map(|(_, name)| name.clone()).collect(),
         public_dependency: positions(ImportKind::Public),
         weak_dependency: positions(ImportKind::Weak),
         syntax: file.file_descriptor_proto().syntax.clone(),
         ..FileDescriptorProto::default()
     };
-    replace_header(&file.encode_to_vec(), &header)
+    lenient::restore_fields(file.file_descriptor_proto(), replace_header(&file.encode_to_vec(), &header))
 }
 
 /// Replaces the [`HEADER_FIELDS`] of a valid encoded descriptor, and copies its other fields.
@@ -183,7 +222,7 @@ fn declared_imports(proto: &FileDescriptorProto) -> Vec<Import> {
     let mut seen = BTreeSet::new();
     let paths = (0..).zip(&proto.dependency).filter(|(_, path)| seen.insert(*path));
     let kind = |index| kinds.get(&index).copied().unwrap_or(ImportKind::Plain);
-    paths.map(|(index, path)| Import { kind: kind(index), path: path.clone() }).collect()
+    paths.map(|(index, path)| Import { kind: kind(index), path: path.clone(), substitutes: None }).collect()
 }
 
 /// True if `text` is base64. Text with a declaration never is, because it has a semicolon or a brace.
@@ -192,15 +231,15 @@ pub(super) fn is_descriptor(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|it| it.is_ascii_alphanumeric() || matches!(it, b'+' | b'/'))
 }
 
-fn parse(name: &str, text: &str) -> Result<ParsedFile, Error> {
-    let parsed = if is_descriptor(text) { parse_descriptor(name, text)? } else { parse_text(name, text)? };
+fn parse(name: &str, text: &str, moved: MovedEntries) -> Result<ParsedFile, Error> {
+    let parsed = if is_descriptor(text) { parse_descriptor(name, text)? } else { parse_text(name, text, moved)? };
     match parsed.proto.syntax() {
         "" | "proto2" | "proto3" => {}
         "editions" => return Err(editions_error(name)),
         other => return Err(Error(format!("{name}: found the syntax {other:?}; expected proto2 or proto3"))),
     }
     validate::check_file(&parsed.proto).map_err(|reason| Error(format!("{name}: {reason}")))?;
-    Ok(parsed)
+    Ok(ParsedFile { encoded: lenient::separate_fields(&parsed.proto, parsed.encoded), proto: parsed.proto })
 }
 
 fn editions_error(name: &str) -> Error {
@@ -216,17 +255,18 @@ fn parse_descriptor(name: &str, text: &str) -> Result<ParsedFile, Error> {
     Ok(ParsedFile { proto, encoded })
 }
 
-fn parse_text(name: &str, text: &str) -> Result<ParsedFile, Error> {
+fn parse_text(name: &str, text: &str, moved: MovedEntries) -> Result<ParsedFile, Error> {
     // Some editors begin a file with a byte order mark.
     let text = text.trim_start_matches('\u{feff}');
-    let code = validate::strip_comments_and_strings(text);
+    let code = validate::blank_comments_and_strings(text);
     if code.trim_start().starts_with("edition") {
         return Err(editions_error(name));
     }
     validate::check_nesting(&code).map_err(|reason| Error(format!("{name}: {reason}")))?;
     // Only the debug form of the error has the line and the column.
-    let file = File::from_source(name, text).map_err(|error| Error(format!("{error:?}")))?;
-    let mut proto = FileDescriptorProto::from(file);
+    let read = |text: &str| File::from_source(name, text).map(Into::into).map_err(|error| Error(format!("{error:?}")));
+    let mut proto = read(text).or_else(|_| read(&lenient::escape_packages(text)).map(lenient::restore_packages))?;
+    moved.apply(&mut proto.message_type);
     resolve_confluent_options(&mut proto);
     Ok(ParsedFile { encoded: proto.encode_to_vec(), proto })
 }

@@ -1,11 +1,13 @@
 //! Prints options and constants in `.proto` syntax.
 
+use prost_reflect::prost_types::UninterpretedOption;
 use prost_reflect::{DynamicMessage, Kind, Value};
 
 use super::field::Field;
+use super::lenient::{declared_name, unresolved_options};
 
 /// Returns `name = value` for each option, in the order of their field numbers.
-/// Omits an option that neither the schema nor an import declares, because text cannot name it.
+/// Omits a descriptor's option that neither the schema nor an import declares, because text cannot name it.
 pub(super) fn assignments(options: &DynamicMessage) -> Vec<String> {
     let declared = options.fields().map(|(field, value)| (field.name().to_owned(), field.kind(), value));
     let custom = options.extensions().map(|(field, value)| {
@@ -17,7 +19,26 @@ pub(super) fn assignments(options: &DynamicMessage) -> Vec<String> {
     for (name, kind, value) in declared.chain(custom) {
         result.extend(constants(value, &kind).iter().map(|constant| format!("{name} = {constant}")));
     }
+    result.extend(unresolved_options(options));
     result
+}
+
+/// Returns `name = value` for an option whose type is unknown.
+pub(super) fn uninterpreted_assignment(option: &UninterpretedOption) -> String {
+    let parts = option.name.iter().map(|part| match (part.is_extension, part.name_part.strip_prefix(".confluent.")) {
+        (true, Some(name)) => format!("(confluent.{name})"),
+        (true, None) => format!("({})", part.name_part),
+        (false, _) => part.name_part.clone(),
+    });
+    let values = [
+        option.identifier_value.clone(),
+        option.positive_int_value.map(|it| it.to_string()),
+        option.negative_int_value.map(|it| it.to_string()),
+        option.double_value.map(|it| format!("{it:?}").to_lowercase()),
+        option.string_value.as_deref().map(|it| str::from_utf8(it).map_or_else(|_| quote_bytes(it), quote)),
+        option.aggregate_value.as_ref().map(|it| format!("{{ {it} }}")),
+    ];
+    format!("{} = {}", Vec::from_iter(parts).join("."), String::from_iter(values.into_iter().flatten()))
 }
 
 /// Returns the options of a field, including `default` and `json_name`, which a descriptor stores elsewhere.
@@ -31,8 +52,9 @@ pub(super) fn field_assignments(field: &Field) -> Vec<String> {
             kind => result.extend(constants(&field.default_value(), &kind).iter().map(|it| format!("default = {it}"))),
         }
     }
-    if matches!(field, Field::Declared(_)) && proto.json_name() != camel_case(proto.name()) {
-        result.push(format!("json_name = {}", quote(proto.json_name())));
+    let json_name = declared_name(proto.json_name());
+    if matches!(field, Field::Declared(_)) && json_name != camel_case(field.name()) {
+        result.push(format!("json_name = {}", quote(json_name)));
     }
     result.extend(assignments(&field.options()));
     result
@@ -62,7 +84,7 @@ fn constants(value: &Value, kind: &Kind) -> Vec<String> {
         Value::F32(value) => format!("{value:?}").to_lowercase(),
         Value::F64(value) => format!("{value:?}").to_lowercase(),
         Value::String(value) => quote(value),
-        Value::Bytes(value) => format!("\"{}\"", value.iter().copied().map(escape).collect::<String>()),
+        Value::Bytes(value) => quote_bytes(value),
         Value::EnumNumber(number) => {
             let value = kind.as_enum().and_then(|it| it.values().find(|value| value.number() == *number));
             value.map_or_else(|| number.to_string(), |it| it.name().to_owned())
@@ -104,6 +126,10 @@ fn aggregate(message: &DynamicMessage) -> String {
 pub(super) fn quote(text: &str) -> String {
     let escaped = text.chars().map(|it| if it.is_ascii() { escape(it as u8) } else { it.to_string() });
     format!("\"{}\"", escaped.collect::<String>())
+}
+
+fn quote_bytes(bytes: &[u8]) -> String {
+    format!("\"{}\"", bytes.iter().copied().map(escape).collect::<String>())
 }
 
 fn escape(byte: u8) -> String {

@@ -3,7 +3,7 @@
 //! A map or a group declares a nested message at the position of its field, and that message has an index like any
 //! other. To keep every index, the printer writes the messages that come before it ahead of the field.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use prost_reflect::{
     DescriptorPool, DynamicMessage, EnumDescriptor, ExtensionDescriptor, FileDescriptor, MessageDescriptor,
@@ -11,7 +11,9 @@ use prost_reflect::{
 };
 
 use super::field::{Field, map_type_name, type_name};
+use super::lenient::declared_name;
 use super::load::{Import, ImportKind};
+use super::numbering::{marked, needs_entry_blocks};
 use super::options::{assignments, camel_case, field_assignments, quote};
 
 /// The highest field number, which a range spells `max`.
@@ -22,10 +24,22 @@ pub(super) fn text(file: &FileDescriptor, imports: &[Import], normalize: bool) -
     Printer::new(file, normalize, false).print(imports)
 }
 
+/// Prints a marked text, whose `message` blocks have the indexes that the messages have in `file`.
+pub(super) fn marked_text(file: &FileDescriptor, imports: &[Import], normalize: bool) -> String {
+    let parents = super::declared_messages(file).filter(needs_entry_blocks);
+    let with_entry_blocks = parents.map(|it| it.full_name().to_owned()).collect();
+    marked(&Printer { with_entry_blocks, ..Printer::new(file, normalize, false) }.print(imports))
+}
+
 /// Prints a form that is only compared, never parsed. Maps and groups appear as plain nested messages. Each `oneof`
 /// follows the other fields, because Confluent's registry moves it there.
 pub(super) fn identity(file: &FileDescriptor, imports: &[Import], normalize: bool) -> String {
     Printer::new(file, normalize, true).print(imports)
+}
+
+/// Prints the normalized identity without the positions of the map entries.
+pub(super) fn unnumbered_identity(file: &FileDescriptor, imports: &[Import]) -> String {
+    Printer { puts_entries_last: true, ..Printer::new(file, true, true) }.print(imports)
 }
 
 /// The messages and extensions of a file or a message that are not printed yet.
@@ -42,6 +56,9 @@ struct Printer<'a> {
     dynamic: Option<DynamicMessage>,
     normalize: bool,
     is_identity: bool,
+    /// The full names of the messages whose maps are printed as lists of entries.
+    with_entry_blocks: BTreeSet<String>,
+    puts_entries_last: bool,
     depth: usize,
     output: String,
 }
@@ -54,7 +71,16 @@ impl<'a> Printer<'a> {
         let descriptor = pool.get_message_by_name(name).or_else(|| DescriptorPool::global().get_message_by_name(name));
         let decode = |it| DynamicMessage::decode(it, file.encode_to_vec().as_slice()).ok();
         let dynamic = descriptor.filter(|_| has_ranges).and_then(decode);
-        Self { file, dynamic, normalize, is_identity, depth: 0, output: String::new() }
+        Self {
+            file,
+            dynamic,
+            normalize,
+            is_identity,
+            with_entry_blocks: BTreeSet::new(),
+            puts_entries_last: false,
+            depth: 0,
+            output: String::new(),
+        }
     }
 
     fn print(mut self, imports: &[Import]) -> String {
@@ -156,6 +182,9 @@ impl<'a> Printer<'a> {
             messages: message.child_messages().collect(),
             extensions: message.child_extensions().collect(),
         };
+        if self.puts_entries_last {
+            scope.messages.make_contiguous().sort_by_key(MessageDescriptor::is_map_entry);
+        }
         for fields in self.arrange_fields(message) {
             if let Some(inline) = fields.iter().find_map(|it| self.inline_type(it, &scope.name)) {
                 self.messages_before(&mut scope, index_of(&inline));
@@ -226,6 +255,7 @@ impl<'a> Printer<'a> {
         let is_in_scope = message.full_name().rsplit_once('.').map_or("", |(parent, _)| parent) == scope;
         let is_map = matches!(field, Field::Declared(_))
             && field.map_entry().is_some()
+            && !self.with_entry_blocks.contains(scope)
             && message.name() == camel_case(&format!("_{}_entry", field.name()));
         (is_in_scope && (is_map || field.is_group())).then_some(message)
     }
@@ -249,7 +279,7 @@ impl<'a> Printer<'a> {
 
     fn field(&mut self, field: &Field, scope: &mut Scope) {
         let label = self.label(field);
-        let name = field.proto().name();
+        let name = declared_name(field.proto().name());
         let tail = format!("= {}{}", field.number(), bracketed(&field_assignments(field)));
         let Some(inline) = self.inline_type(field, &scope.name).filter(|it| scope.messages.front() == Some(it)) else {
             let group = if field.is_group() { "group " } else { "" };

@@ -1,6 +1,7 @@
 //! Tests of the Protobuf format, and their shared functions.
 
 mod compatibility;
+mod lenient;
 mod parsing;
 mod soundness;
 mod values;

@@ -5,8 +5,8 @@ use prost_reflect::prost_types::{DescriptorProto, EnumDescriptorProto, FieldDesc
 
 use crate::MAX_DEPTH;
 
-/// Returns `.proto` text without its comments and string literals.
-pub(super) fn strip_comments_and_strings(text: &str) -> String {
+/// Returns `.proto` text with a space for each byte of its comments and string literals.
+pub(super) fn blank_comments_and_strings(text: &str) -> String {
     let mut code = String::new();
     let mut characters = text.chars();
     while let Some(character) = characters.next() {
@@ -23,6 +23,7 @@ pub(super) fn strip_comments_and_strings(text: &str) -> String {
             }
             _ => code.push(character),
         }
+        code.extend(std::iter::repeat_n(' ', text.len() - characters.as_str().len() - code.len()));
     }
     code
 }
@@ -51,8 +52,14 @@ pub(super) fn check_file(file: &FileDescriptorProto) -> Result<(), String> {
     if file.package().split('.').count() > MAX_DEPTH {
         return Err(format!("the package is nested deeper than {MAX_DEPTH} levels"));
     }
-    if !file.package().is_empty() {
-        file.package().split('.').try_for_each(check_name)?;
+    // Kafka Connect derives a package from the names of a topic and a table.
+    let is_valid =
+        |part: &str| !part.is_empty() && part.bytes().all(|it| it.is_ascii_alphanumeric() || b"_-".contains(&it));
+    if !file.package().is_empty() && !file.package().split('.').all(is_valid) {
+        return Err(format!(
+            "found the package {:?}; expected letters, digits, _ and - between its dots",
+            file.package()
+        ));
     }
     for service in &file.service {
         check_name(service.name())?;
@@ -76,7 +83,7 @@ fn check_message(message: &DescriptorProto) -> Result<(), String> {
 }
 
 /// Text that Confluent's registry printed from a descriptor sets `option map_entry = true` explicitly.
-fn is_map_entry(message: &DescriptorProto) -> bool {
+pub(super) fn is_map_entry(message: &DescriptorProto) -> bool {
     message.options.as_ref().is_some_and(|options| {
         let mut enabled = options.uninterpreted_option.iter().filter(|it| it.identifier_value() == "true");
         options.map_entry() || enabled.any(|it| it.name.first().is_some_and(|name| name.name_part == "map_entry"))

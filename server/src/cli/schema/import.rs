@@ -19,6 +19,7 @@ use self::changes::Writer;
 use self::plan::{Plan, Step};
 use self::source::Snapshot;
 use super::api::Reader;
+use super::unusable::{self, Unusable};
 use crate::cli::args::ClientArgs;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::outcome::{Failure, Outcome, health};
@@ -61,6 +62,8 @@ struct Report {
     conflicts: Vec<String>,
     /// The items that could not be copied, with the reasons.
     problems: Vec<String>,
+    /// The schemas that are copied although Corelog cannot parse them.
+    unusable: Vec<Unusable>,
     dry_run: bool,
 }
 
@@ -78,7 +81,7 @@ impl Report {
         let versions = count(self.copied_versions, "version");
         let deleted = count(self.deleted_versions, "version");
         let configs = count(self.changed_configs, "config");
-        let problems = listing("Not copied", &self.problems);
+        let problems = listing("Not copied", &self.problems) + &unusable::render(&self.unusable);
         if !self.conflicts.is_empty() {
             return listing("Conflicts", &self.conflicts).trim_start().to_owned();
         }
@@ -93,7 +96,7 @@ impl Report {
 }
 
 /// Returns a line break, a heading and indented lines, or nothing if there are no lines.
-fn listing(heading: &str, lines: &[String]) -> String {
+pub(super) fn listing(heading: &str, lines: &[String]) -> String {
     let listed: String = lines.iter().take(MAX_LISTED).map(|line| format!("\n  {}", escape(line))).collect();
     match lines.len() {
         0 => String::new(),
@@ -120,6 +123,8 @@ pub(super) fn run(client: &ClientArgs, target: &RegistryClient, args: &ImportArg
     let snapshot = Snapshot::read(Reader::new(&source, client.timeout), interrupt);
     let snapshot = snapshot.map_err(|error| stopped(false, format!("Cannot read the source: {error}")))?;
     client.say(&snapshot.describe(source.url()));
+    let unusable = snapshot.unusable(interrupt);
+    let unusable = unusable.map_err(|error| stopped(false, format!("Cannot check the schemas: {error}")))?;
     let compare = || Plan::new(&snapshot, target, client.timeout, interrupt);
     let plan = compare().map_err(|error| stopped(false, format!("Cannot compare the registries: {error}")))?;
     let mut report = Report {
@@ -128,6 +133,7 @@ pub(super) fn run(client: &ClientArgs, target: &RegistryClient, args: &ImportArg
         versions: snapshot.versions.len(),
         conflicts: plan.conflicts,
         problems: [snapshot.problems.clone(), plan.problems].concat(),
+        unusable,
         dry_run: args.dry_run,
         ..Report::default()
     };
@@ -163,5 +169,5 @@ pub(super) fn run(client: &ClientArgs, target: &RegistryClient, args: &ImportArg
         )
         .into());
     }
-    health(report.problems.is_empty())
+    health(report.problems.is_empty() && report.unusable.is_empty())
 }

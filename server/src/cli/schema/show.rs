@@ -6,9 +6,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::api::{Reader, Schema, parse_version};
+use super::unusable::{self, Unusable};
 use crate::cli::args::ClientArgs;
 use crate::cli::outcome::{Failure, Outcome, SUCCESS};
-use crate::cli::output::{count, number, or_dash, print_data, print_json, size, table};
+use crate::cli::output::{count, note, number, or_dash, print_data, print_json, size, table};
 use crate::registry::client::{Method, RegistryClient, RegistryError};
 
 #[derive(Debug, Args)]
@@ -128,6 +129,8 @@ struct Status {
     /// Needs Describe on the cluster.
     #[serde(flatten)]
     counts: Option<Counts>,
+    /// From a resource of its own. `None` if the registry cannot tell.
+    unusable: Option<Vec<Unusable>>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -150,17 +153,33 @@ fn needs_corelog(registry: &RegistryClient, error: RegistryError) -> Failure {
     }
 }
 
+fn read_status(client: &ClientArgs, registry: &RegistryClient) -> Result<Status, Failure> {
+    let reader = Reader::new(registry, client.timeout);
+    let mut status: Status = reader.get("/corelog/status").map_err(|error| needs_corelog(registry, error))?;
+    // An unfinished restore answers no other request.
+    if status.state != "restoring" {
+        status.unusable = unusable::read(reader)?;
+    }
+    Ok(status)
+}
+
 pub(super) fn status(client: &ClientArgs, registry: &RegistryClient) -> Outcome {
-    let status = Reader::new(registry, client.timeout).get("/corelog/status");
-    client.print(&status.map_err(|error| needs_corelog(registry, error))?, |it| render_status(registry, it));
+    client.print(&read_status(client, registry)?, |it| render_status(registry, it));
     SUCCESS
 }
 
 pub(super) fn take_over(client: &ClientArgs, registry: &RegistryClient, force: bool) -> Outcome {
+    let before = read_status(client, registry)?;
+    let unusable = before.unusable.as_deref().unwrap_or_default();
+    if before.state == "foreign" && !unusable.is_empty() && !force {
+        note(unusable::render(unusable).trim_start());
+        let schemas = count(unusable.len(), "unusable schema");
+        return Err(format!("The topic has {schemas}; nothing was changed. Pass --force to take it over anyway").into());
+    }
     let path = if force { "/corelog/take-over?force=true" } else { "/corelog/take-over" };
     let response = registry.request(Method::POST, path, None).map_err(|error| needs_corelog(registry, error))?;
     let status = Status::deserialize(response).map_err(|error| format!("The response is invalid: {error}"))?;
-    client.print(&status, |it| render_status(registry, it));
+    client.print(&Status { unusable: before.unusable, ..status }, |it| render_status(registry, it));
     SUCCESS
 }
 
@@ -183,7 +202,8 @@ fn render_status(registry: &RegistryClient, status: &Status) -> String {
         _ => &format!("has the state {}", status.state),
     };
     let summary = format!("The registry at {} {state}.", registry.url());
-    let Some(counts) = &status.counts else { return summary };
+    let unusable = unusable::render(status.unusable.as_deref().unwrap_or_default());
+    let Some(counts) = &status.counts else { return summary + &unusable };
     let skipped = match counts.skipped_records {
         0 => String::new(),
         records => {
@@ -191,7 +211,7 @@ fn render_status(registry: &RegistryClient, status: &Status) -> String {
         }
     };
     format!(
-        "{summary}\n{}, {}, next id {}. Memory: {} of {}.{skipped}",
+        "{summary}\n{}, {}, next id {}. Memory: {} of {}.{skipped}{unusable}",
         count(counts.subjects, "subject"),
         count(counts.schemas, "schema"),
         number(counts.next_id),

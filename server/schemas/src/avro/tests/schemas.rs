@@ -1,6 +1,6 @@
 //! Parsing, printing and identity.
 
-use super::{assert_fails, exponential, field, json, parse_with, record, schema};
+use super::{assert_fails, chain, exponential, field, json, parse_with, record, schema};
 use crate::{MAX_DEPTH, Schema};
 
 const ADDRESS: &str = "{'type':'record','name':'Address','namespace':'geo','fields':[{'name':'country','type':\
@@ -129,4 +129,51 @@ fn nesting_is_limited() {
     assert_fails(parse_with(&records(MAX_DEPTH + 1), &[]), "deeper than 100");
     assert_fails(parse_with(&"[".repeat(1_000_000), &[]), "deeper than 400");
     assert_eq!(schema(&exponential(90, "")).text(false), json(&exponential(90, "")));
+}
+
+#[test]
+fn the_inlined_form_has_the_identity_of_the_form_with_references() {
+    let customer = |home: &str| record("Customer", &[field("home", home), field("born", "'geo.Country'")].join(","));
+    let referring = parse_with(&customer("'geo.Address'"), &[ADDRESS]).unwrap();
+    assert_eq!(referring.resolved().unwrap(), json(&customer(ADDRESS)));
+    assert_eq!(referring.identity(false), schema(&customer(ADDRESS)).identity(false));
+    assert_ne!(referring.identity(false), schema(&customer(&ADDRESS.replace("FR", "IT"))).identity(false));
+    let deep = parse_with("'R5000'", &[&chain(5000, "'int'")]).unwrap();
+    assert!(deep.identity(false).len() < 10_000);
+    assert_fails(deep.resolved(), "deeper than 100");
+}
+
+#[test]
+fn a_type_may_be_used_before_its_definition() {
+    let root = |a: &str, b: &str| schema(&record("n.R", &[field("a", a), field("b", b)].join(",")));
+    let outer = |inner: &str| record("o.Outer", &field("inner", inner));
+    let inner = |name: &str, outer: &str| record(name, &field("outer", &format!("['null',{outer}]")));
+    let late = root("'o.Inner'", &outer(&inner("Inner", "'Outer'")));
+    assert_eq!(late.text(false), root(&inner("o.Inner", &outer("'Inner'")), "'o.Outer'").text(false));
+    assert_eq!(late.decode(&[0, 0]).unwrap(), json("{'a':{'outer':null},'b':{'inner':{'outer':null}}}"));
+    let links = (0..1000).map(|n| record(&format!("R{n}"), &field("next", &format!("'R{}'", (n + 1) % 1000))));
+    assert_fails(parse_with(&format!("[{}]", Vec::from_iter(links).join(",")), &[]), "deeper than 100");
+}
+
+#[test]
+fn invalid_defaults_and_names_are_flaws() {
+    let flaws = |text: &str| String::from_iter(schema(text).flaws());
+    for (kind, valid, invalid) in [
+        ("'string'", "''", "null"),
+        ("'int'", "-1", "2147483648"),
+        ("'long'", "2147483648", "1.0"),
+        ("'double'", "'NaN'", "'x'"),
+        ("'boolean'", "true", "'true'"),
+        ("['int','null']", "null", "'null'"),
+        ("{'type':'array','items':'int'}", "[1]", "[null]"),
+        ("{'type':'map','values':'int'}", "{}", "[]"),
+        (ADDRESS, "{'country':'DE'}", "{}"),
+    ] {
+        let with = |default: &str| flaws(&record("R", &format!("{{'name':'b','type':{kind},'default':{default}}}")));
+        assert_eq!(with(valid), "");
+        assert!(with(invalid).starts_with("field R.b: the default is"), "{kind}");
+    }
+    assert!(flaws(&record("my-db.public.R", "")).contains("namespace \"my-db.public\""));
+    assert!(flaws(&record("R", &field("größe", "'int'"))).contains("name \"größe\""));
+    assert_eq!(flaws(&exponential(90, "")), "");
 }

@@ -202,7 +202,7 @@ fn a_reference_overrides_a_built_in_file_and_may_be_a_descriptor() {
 #[test]
 fn imports_never_come_from_the_file_system() {
     for path in ["Cargo.toml", "src/lib.rs", "google/protobuf/missing.proto"] {
-        assert_fails(try_parse(&format!("import '{path}';"), &[]), "add a reference");
+        assert_fails(try_parse(&format!("import '{path}'; message A {{ optional B b = 1; }}"), &[]), "add a reference");
     }
 }
 

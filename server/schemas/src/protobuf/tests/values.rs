@@ -50,9 +50,18 @@ fn indexes_select_the_message() {
     assert_eq!(schema.decode(&[4, 2, 0, 8, 1]).unwrap(), r#"{"c":1}"#, "an index that does not count the map");
     assert_fails(schema.encode("{}", Some("C")), "p.A, p.B, p.B.C");
     assert_fails(schema.decode(&[2, 4]), "no message with the indexes [2]");
-    for data in [&[][..], &[1], &[2], &[2, 1], &[0xfe, 0xff, 0xff, 0xff, 0x0f]] {
+    for data in [&[1][..], &[2], &[2, 1], &[0xfe, 0xff, 0xff, 0xff, 0x0f]] {
         assert_fails(schema.decode(data), "message indexes");
     }
+}
+
+#[test]
+fn a_record_without_indexes_is_the_first_message_if_it_has_only_its_fields() {
+    let schema = proto3("message A { string name = 1; int32 age = 2; } message B { int32 b = 3; }");
+    assert_eq!(schema.decode(b"\x0a\x03Ada\x10\x24").unwrap(), r#"{"name":"Ada","age":36}"#);
+    assert_eq!(schema.decode(&[]).unwrap(), r#"{"name":"","age":0}"#);
+    assert_fails(schema.decode(&[0x18, 1]), "message indexes");
+    assert_fails(schema.decode(&[2, 8, 0x10, 1]), "no message with the indexes [4]");
 }
 
 #[test]

@@ -3,11 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+use schemas::{Referenced, Source};
 use serde_json::{Map, Value};
 
 use crate::cli::interrupt::Interrupt;
 use crate::cli::output::{count, progress, size};
 use crate::cli::schema::api::{Reader, RegistryResult, Schema, is_unset, optional};
+use crate::cli::schema::unusable::Unusable;
+use crate::registry::workers::{WorkerError, Workers};
 
 /// The limits of a snapshot, which is held in memory.
 const MAX_VERSIONS: usize = 1_000_000;
@@ -169,6 +172,56 @@ impl Snapshot {
         self.versions.extend(order.into_iter().filter_map(|index| unsorted[index].take()));
         let reason = "it refers to a version that is missing or cannot be copied, or to itself";
         self.problems.extend(unsorted.into_iter().flatten().map(|version| format!("{version}: {reason}")));
+    }
+
+    /// Parses each schema, and returns those that fail.
+    pub(super) fn unusable(&self, interrupt: Interrupt) -> Result<Vec<Unusable>, String> {
+        let keys = self.versions.iter().map(|it| (it.subject.as_str(), it.number));
+        let positions = BTreeMap::from_iter(keys.zip(0..));
+        let by_id = BTreeMap::from_iter(self.versions.iter().map(|it| (it.id, it)));
+        let workers = Workers::new(None);
+        let bar = progress("Checking", by_id.len() as u64, "{pos}/{len} schemas");
+        let mut found = Vec::new();
+        for (id, version) in bar.wrap_iter(by_id.into_iter()) {
+            check_interrupt(interrupt)?;
+            // The target refuses any other type, which is reported then.
+            let Ok(format) = serde_json::from_value(version.schema.format().into()) else { continue };
+            match self.with_references(version, &positions).and_then(|source| workers.analyze(format, &source)) {
+                Ok(_) => {}
+                Err(WorkerError::Unavailable(reason)) => return Err(reason),
+                Err(error) => {
+                    let reason = format!("{:.500}", error.to_string());
+                    found.push(Unusable { id, subject: version.subject.clone(), version: version.number, reason });
+                }
+            }
+        }
+        bar.finish_and_clear();
+        Ok(found)
+    }
+
+    /// `positions` has the index of each version, and therefore of each reference.
+    fn with_references(
+        &self,
+        version: &Version,
+        positions: &BTreeMap<(&str, i32), usize>,
+    ) -> Result<Source, WorkerError> {
+        let mut needed = BTreeMap::new();
+        let mut bytes = version.schema.schema.len();
+        let mut pending = Vec::from_iter(version.schema.references());
+        while let Some(reference) = pending.pop() {
+            let position = positions[&(reference.subject.as_str(), reference.version)];
+            let schema = &self.versions[position].schema;
+            if needed.insert((position, &reference.name), &schema.schema).is_none() {
+                bytes += reference.name.len() + schema.schema.len();
+                pending.extend(schema.references());
+            }
+            if needed.len() > registry::MAX_REFERENCES || bytes > registry::MAX_SOURCE_BYTES {
+                return Err(WorkerError::Invalid("its references are too many or too large".to_owned()));
+            }
+        }
+        let references =
+            needed.into_iter().map(|((_, name), text)| Referenced { name: name.clone(), text: text.clone() });
+        Ok(Source { text: version.schema.schema.clone(), references: references.collect() })
     }
 
     pub(super) fn describe(&self, url: &str) -> String {

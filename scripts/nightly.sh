@@ -120,6 +120,7 @@ step_rolling() { build_release; scripts/chaos/rolling.sh restart replace-disks u
 step_mixed_cluster() {
   scripts/chaos/mixed-cluster.sh
   CLUSTER_FLAGS='--journal-iops 1500' scripts/chaos/mixed-cluster.sh
+  scripts/check/schemas.sh upgrade
 }
 step_acl_ranges() {
   install_missing java:default-jdk-headless mvn:maven ip:iproute2 unshare:util-linux

@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
 # Checks the schema registry with Confluent's serializers for Python and JavaScript, and with franz-go's client.
-# Usage: scripts/check/schemas.sh [CHECK...]   (default: both)
+# Usage: scripts/check/schemas.sh [CHECK...]   (default: single cluster)
 #   single   each client registers, writes and reads evolving schemas with references, in all three formats;
 #            an incompatible change is refused, and a topic with validation rejects a wrong id
 #   cluster  the same clients on three nodes, through a kill -9 of the leader of _schemas during registrations
+#   upgrade  the ids of release 0.1.0 keep their texts, their decoding and their producers
 # Installs the clients from their package registries, beside those of the other checks.
 #   BROKER         broker binary (the release build)
+#   BROKER_0_1_0   the binary of release 0.1.0 (built once from this repository's history)
 #   INTEROP_CACHE  cache directory for the JavaScript and Go clients ($XDG_CACHE_HOME/corelog-interop)
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
@@ -16,6 +18,8 @@ install_missing python3:python3-venv node:nodejs npm:npm go:golang-go
 source "$ROOT/scripts/lib/python-client.sh"
 source "$ROOT/scripts/lib/binaries.sh"
 use_binary BROKER corelog release
+source "$ROOT/scripts/lib/releases.sh"
+if [[ " $* " == *" upgrade "* ]]; then use_broker_0_1_0; fi
 
 NODE_CLIENT=@confluentinc/schemaregistry@1.10.1
 # The packages that its serializers import. Its other dependencies are large SDKs of key management services.

@@ -23,6 +23,7 @@ from confluent_kafka.schema_registry import Schema, SchemaRegistryClient
 from confluent_kafka.schema_registry.error import SchemaRegistryError
 from httpx2 import TransportError
 from samples import FORMATS, INCOMPATIBLE, VERSIONS
+from upgrade import Upgrade
 
 # Each writer has this many registrations acknowledged before the kill, and as many after it.
 REGISTRATIONS = 15
@@ -36,7 +37,7 @@ def same(description, found, expected):
 class Node(Broker):
     """A broker. `url` is its registry on the HTTP port, and `root_url` is that on the port of --schema-registry."""
 
-    def __init__(self, folder, number, controllers):
+    def __init__(self, binary, folder, number, controllers):
         self.address = f"127.0.0.1:{free_port()}"
         self.http = f"127.0.0.1:{free_port()}"
         registry = f"127.0.0.1:{free_port()}"
@@ -45,7 +46,7 @@ class Node(Broker):
         flags = ["--node-id", number, "--listen", self.address, "--http", self.http, "--schema-registry", registry]
         flags += ["--data-dir", folder / f"data-{number}", "--memory", "512MiB", "--journal", "32MiB"]
         flags += ["--controllers", controllers] if controllers else []
-        super().__init__([os.environ["BROKER"], *flags], folder / f"log-{number}")
+        super().__init__([binary, *flags], folder / f"log-{number}")
 
     def get(self, path):
         with urllib.request.urlopen(self.url + path, timeout=TIMEOUT_S) as response:
@@ -59,10 +60,10 @@ class Node(Broker):
 class RegistryCluster(Cluster):
     """Nodes with a topic for each format. `expected` has the records of each topic."""
 
-    def start_nodes(self, folder, size):
+    def start_nodes(self, binary, folder, size):
         peers = {number: f"127.0.0.1:{free_port()}" for number in range(size)}
         for number in peers:
-            node = self.start(number, Node(folder, number, controller_list(peers) if size > 1 else None))
+            node = self.start(number, Node(binary, folder, number, controller_list(peers) if size > 1 else None))
             self.addresses[number] = node.address
         for node in self.nodes.values():
             node.wait_until_ready()
@@ -105,10 +106,10 @@ class RegistryCluster(Cluster):
 
 
 @contextlib.contextmanager
-def start_cluster(size):
+def start_cluster(size, binary=None):
     with tempfile.TemporaryDirectory(prefix="corelog-schemas-") as folder, RegistryCluster() as cluster:
         try:
-            cluster.start_nodes(Path(folder), size)
+            cluster.start_nodes(binary or os.environ["BROKER"], Path(folder), size)
             cluster.create_topics()
             yield cluster
             cluster.check_running()
@@ -303,9 +304,14 @@ def check_cluster(clients):
         check_registrations(cluster, writers)
 
 
+def check_upgrade(_clients):
+    with start_cluster(1, os.environ["BROKER_0_1_0"]) as cluster:
+        Upgrade(cluster).run()
+
+
 def main():
-    checks = {"single": check_single, "cluster": check_cluster}
-    names = sys.argv[1:] or list(checks)
+    checks = {"single": check_single, "cluster": check_cluster, "upgrade": check_upgrade}
+    names = sys.argv[1:] or ["single", "cluster"]
     if unknown := set(names) - set(checks):
         sys.exit(f"unknown checks {sorted(unknown)}; expected some of {list(checks)}")
     exit_on_sigterm()

@@ -13,12 +13,12 @@ import time
 import uuid
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
-sys.path.append(str(ROOT / "scripts/lib"))
+sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
 from brokers import TIMEOUT_S, Broker, Cluster, Failure, controller_list, exit_on_sigterm, wait_until
 from namespaces import CLIENTS, WITH_PARENT, Network, address
 from slow_disk import SlowDisk
 
+ROOT = Path(__file__).resolve().parents[2]
 BROKER = os.environ["BROKER"]
 LOADGEN = os.environ["LOADGEN"]
 BROKER_CPU, LOAD_CPU = sorted(os.sched_getaffinity(0))[:2]

@@ -276,6 +276,37 @@ def check_measure():
         assert "is a broker's directory" in execute(*command, check=False).stderr
 
 
+def check_noise():
+    """Counts the claims of `compare` about one broker: unchanged, and stopped for 30 % of the time."""
+    port = PORT + 40
+    load = (f"run -b 127.0.0.1:{port} --rate 0 --duration 500ms -s partitionsPerTopic=1 -s subscriptionsPerTopic=0 "
+            "-s maxInFlight=1 -s batchSize=1KiB --quiet --json")
+
+    def run(file, stopped_pid):
+        file.parent.mkdir(parents=True, exist_ok=True)
+        with process([LOADGEN, *load.split(), file], stdout=subprocess.DEVNULL) as child:
+            while stopped_pid and child.poll() is None:
+                for action, seconds in ((signal.SIGSTOP, 0.03), (signal.SIGCONT, 0.07)):
+                    os.kill(stopped_pid, action)
+                    time.sleep(seconds)
+            assert child.wait(TIMEOUT) == 0
+
+    def claims(trials, name, pattern):
+        outputs = [execute(LOADGEN, "compare", f"noise-{it}/base", f"noise-{it}/{name}").stdout for it in range(trials)]
+        return sum(bool(re.search(pattern, " ".join(output.split()))) for output in outputs)
+
+    with tempfile.TemporaryDirectory() as data, Broker(corelog(data, f"--listen 127.0.0.1:{port}"), "noise.log") as it:
+        it.wait_until_listening(port)
+        for trial in range(20):
+            for number in range(6):
+                for name in ["base", "same", "slow"][:3 if trial < 10 else 2]:
+                    run(Path(f"noise-{trial}/{name}/{number}.json"), it.process.pid if name == "slow" else None)
+    wrong = claims(20, "same", "(better|worse) than")
+    found = claims(10, "slow", "worse than base in rate")
+    print(f"  {wrong} of 20 equal brokers differ, and {found} of 10 slower ones are found", flush=True)
+    assert wrong <= 2 and found >= 9
+
+
 def check_verdicts():
     """Stages each limit on two CPUs. The broker has the first, unless a case says otherwise."""
     first, second = sorted(os.sched_getaffinity(0))[:2]
@@ -326,11 +357,12 @@ def check_p50():
 def main():
     checks = {"workloads": check_workloads, "security": check_security, "failover": check_failover,
               "pages": check_pages, "tuning": check_tuning, "measure": check_measure, "verdicts": check_verdicts,
-              "p50": check_p50}
+              "noise": check_noise, "p50": check_p50}
     parser = argparse.ArgumentParser(prog="loadgen.sh", description="The top of loadgen.sh describes the checks.")
     parser.add_argument("--kafka", action="store_true")
     parser.add_argument("--keep", metavar="DIR")
-    parser.add_argument("checks", nargs="*", default=[name for name in checks if name not in ("p50", "verdicts")])
+    need_idle_machine = ("noise", "p50", "verdicts")
+    parser.add_argument("checks", nargs="*", default=[name for name in checks if name not in need_idle_machine])
     options = parser.parse_args()
     if not set(options.checks) <= set(checks):
         parser.error(f"choose from {', '.join(checks)}")

@@ -7,8 +7,9 @@
 #   tuning     a run uses all of 16 shards, a comparison names the pinning, and a missing permission gives a note
 #   measure    `corelog tune --measure` gives flags and a page, and leaves nothing behind after Ctrl-C
 #   verdicts   loadgen names each staged limit. Needs a quiet machine and release builds
+#   noise      `compare` rarely tells equal brokers apart, and finds one that is 30 % slower. Needs a quiet machine
 #   p50        loadgen's p50 is within 1 ms or 25 % of kafka-producer-perf-test's. Needs a quiet machine
-# The default is every check except verdicts and p50. Those checks do not depend on the machine's speed.
+# The default is every check except verdicts, noise and p50. Those checks do not depend on the machine's speed.
 #   --kafka          use Apache Kafka instead of Corelog
 #   --keep DIR       keep the results, pages and screenshots in DIR
 #   BROKER, LOADGEN  binaries (the release build). With BROKER, nothing is built

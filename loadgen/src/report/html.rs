@@ -30,7 +30,7 @@ struct Page {
     /// Replaces `loadgen` and the command above the title.
     program: Option<&'static str>,
     first_warning: Option<String>,
-    /// HTML from [`comparison`], which follows the header.
+    /// HTML from [`comparison`], which precedes the charts.
     lead: String,
     command: String,
     title: String,

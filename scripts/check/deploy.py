@@ -2,9 +2,9 @@
 
     deploy.py WORK DEBIAN_ROOT [CHECK...]
 
-The Compose and Kubernetes checks read the real files and start each container with runc, with the user, environment,
-arguments, mounts and seccomp profile that the file gives it. They stand in for the orchestrator: a bridge connects the
-containers, and a hosts file replaces DNS. The examples and Testcontainers use Podman, which also runs runc.
+The Kubernetes check reads the real files and starts each container with runc, with the user, environment, arguments,
+mounts and seccomp profile that the file gives it. It stands in for the orchestrator: a bridge connects the containers,
+and a hosts file replaces DNS. The examples use Podman, which also runs runc.
 """
 
 import contextlib
@@ -32,7 +32,7 @@ from pathlib import Path
 import yaml
 
 sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
-from brokers import TIMEOUT_S, Broker, eventually, is_listening, wait_until
+from brokers import TIMEOUT_S, Broker, is_listening, wait_until
 
 ROOT = Path(__file__).resolve().parents[2]
 DEPLOY = ROOT / "server/deploy"
@@ -498,41 +498,6 @@ def publish_port(port, target):
     threading.Thread(target=accept, args=[socket.create_server(("127.0.0.1", port))], daemon=True).start()
 
 
-def check_compose():
-    run("check-jsonschema", "--builtin-schema", "vendor.compose-spec", DEPLOY / "container/compose.yaml")
-    passed("compose.yaml matches the Compose schema")
-    services = yaml.safe_load((DEPLOY / "container/compose.yaml").read_text())["services"]
-
-    def container(name):
-        service = services[name]
-        mounts = [(it + ":rw").split(":")[:3] for it in service["volumes"]]
-        [profile] = [it.removeprefix("seccomp=") for it in service["security_opt"] if it.startswith("seccomp=")]
-        created = Container(name, args=service.get("command", []), env=service.get("environment"),
-                            mounts=[(volume(source), to, mode) for source, to, mode in mounts],
-                            seccomp=seccomp_profile(DEPLOY / "container" / profile))
-        for _, outer, inner in (it.split(":") for it in service.get("ports", [])):
-            publish_port(int(outer), (created.address, int(inner)))
-        return created
-
-    certificates, nodes = container("certificates"), [container(f"node{number}") for number in (1, 2, 3)]
-    topic = Topic("localhost:19092", volume("certificates"))
-    for _ in range(2):
-        assert certificates.start().wait() == 0
-        for node in nodes:
-            node.start()
-        for node in nodes:
-            test = services[node.name]["healthcheck"]["test"][1:]
-            wait_until(f"{node.name} is healthy", lambda: succeeds(*node.runc("exec", *test)))
-        topic.produce()
-        topic.verify()
-        assert len(json.loads(run(*nodes[0].runc("exec", "corelog", "cluster", "status", "--json")))["nodes"]) == 3
-        without_certificate = ["-X", "security.protocol=SSL", "-X", f"ssl.ca.location={volume('certificates')}/ca.pem"]
-        assert not succeeds("kcat", "-L", "-m", "2", "-b", "localhost:19092", *without_certificate)
-        for node in nodes:
-            node.stop()
-    passed("the nodes become healthy, serve only clients with a certificate, and keep the data across a restart")
-
-
 # --- Podman
 @functools.cache
 def configure_podman():
@@ -653,22 +618,6 @@ def check_examples():
             verify_from_host("127.0.0.1:32092")
             assert int(run("podman", "exec", container, "du", "-sm", "/var/lib/corelog").split()[0]) <= 64
     passed("the start scripts of Testcontainers for .NET and Rust start a small broker")
-
-
-def check_testcontainers():
-    configure_podman()
-    run("javac", "-proc:none", "-cp", WORK / "jars/*", "-d", WORK / "classes", ROOT / "server/examples/Orders.java",
-        ROOT / "scripts/check/testcontainers/KafkaContainerCheck.java")
-    # Ryuk and the checks would pull images. The host would be wrong if this machine is itself a container.
-    variables = {"DOCKER_HOST": f"unix://{WORK}/podman.sock", "TESTCONTAINERS_RYUK_DISABLED": "true",
-                 "TESTCONTAINERS_CHECKS_DISABLE": "true", "TESTCONTAINERS_HOST_OVERRIDE": "localhost"}
-    with Broker(["podman", "system", "service", "--time=0", variables["DOCKER_HOST"]], WORK / "podman.log") as service:
-        service.wait_until("Podman listens", (WORK / "podman.sock").exists)
-        java = ["java", "-XX:TieredStopAtLevel=1", f"-Duser.home={WORK}", "-cp", f"{WORK}/classes:{WORK}/jars/*"]
-        with Broker([*java, "KafkaContainerCheck", IMAGE], WORK / "java.log", env=os.environ | variables) as test:
-            has_passed = eventually(test.ended) and test.process.returncode == 0
-    assert has_passed, f"KafkaContainerCheck failed or timed out:\n{test.printed()}"
-    print(*(line for line in test.printed().splitlines() if line.startswith("  ok  ")), sep="\n")
 
 
 # --- Kubernetes

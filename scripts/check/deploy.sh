@@ -8,9 +8,7 @@
 #   tutorial        install the deb there, run the secure cluster of getting-started.md and loadgen, and remove the deb
 #   rpm             install, run and remove, in a Debian 12 root directory
 #   image           the entry point, under Corelog's seccomp profile and under Docker's default profile
-#   compose         the services of compose.yaml, started with runc
 #   examples        the containers of server/docs/testing-applications.md, started with Podman
-#   testcontainers  Testcontainers for Java, against Podman
 #   chart           helm lint, the Kubernetes schemas, and the values that the Helm chart must refuse
 #   kubernetes      the chart's pods, started with runc: bootstrap, external access, rolling restart and a lost volume
 # Environment (defaults in parentheses):
@@ -25,8 +23,7 @@ source scripts/lib/steps.sh
 source scripts/lib/conda.sh
 install_missing lintian:lintian rpmbuild:rpm rpmlint:rpmlint debootstrap:debootstrap systemd-nspawn:systemd-container \
   buildah:buildah podman:podman /usr/lib/podman/netavark:netavark /usr/lib/podman/aardvark-dns:aardvark-dns \
-  iptables:iptables runc:runc kcat:kcat ip:iproute2 strip:binutils python3:python3-venv go:golang-go \
-  javac:default-jdk-headless mvn:maven
+  iptables:iptables runc:runc kcat:kcat ip:iproute2 strip:binutils python3:python3-venv go:golang-go
 
 CACHE=${DEPLOY_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-deploy}
 mkdir -p "$CACHE"
@@ -61,15 +58,11 @@ else
   OUT=$WORK/packages server/deploy/build.sh "${formats[@]}"
 fi
 
-if is_selected testcontainers; then
-  mvn -q -B -f scripts/check/testcontainers/pom.xml dependency:copy-dependencies -DoutputDirectory="$WORK/jars"
-fi
-
 # Buildah and Podman keep their images in the work directory.
 export CONTAINERS_STORAGE_CONF=$WORK/storage.conf
 printf '[storage]\ndriver = "overlay"\ngraphroot = "%s"\nrunroot = "%s"\n' "$WORK/storage" "$WORK/run" \
   >"$CONTAINERS_STORAGE_CONF"
-if is_selected 'image|compose|examples|testcontainers|kubernetes'; then
+if is_selected 'image|examples|kubernetes'; then
   # The module from which Docker takes its default seccomp profile.
   module=$(cd "$WORK" && go mod download -json github.com/moby/profiles/seccomp@v0.3.0)
   cp "$(sed -n 's/.*"Dir": "\(.*\)",/\1/p' <<<"$module")/default.json" "$WORK/docker-seccomp.json"

@@ -82,8 +82,7 @@ in_sandbox() {
 # build_image TAG CORELOG LOADGEN: builds Corelog's image from these binaries.
 build_image() {
   BINARY=$2 LOADGEN=$3 OUT=$SANDBOX/packages "$ROOT/server/deploy/build.sh" image
-  in_sandbox docker build --quiet --build-arg TARGETARCH="$(dpkg --print-architecture)" --tag "$1" \
-    "$SANDBOX/packages/image"
+  in_sandbox docker build --quiet --tag "$1" "$SANDBOX/packages/image"
 }
 
 # copy_to_kubernetes TAG...: gives Docker's images to the kubelet, with the image that holds a pod's namespaces. The

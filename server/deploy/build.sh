@@ -155,6 +155,11 @@ build_image() {
   install -D -t "$tree/usr/bin" "$FILES"/usr/bin/*
   install -D "$DEPLOY/container/entrypoint" "$tree/usr/bin/corelog-entrypoint"
   install -D "$DEPLOY/container/kafka-run" "$tree/etc/kafka/docker/run"
+  # The scripts of Confluent's image that Testcontainers calls.
+  install -D "$DEPLOY/container/confluent-configure" "$tree/etc/confluent/docker/configure"
+  install -m 644 /dev/null "$tree/etc/confluent/docker/bash-config"
+  ln -s ../../kafka/docker/run "$tree/etc/confluent/docker/run"
+  ln -s ../../kafka/docker/run "$tree/etc/confluent/docker/launch"
   install -D -m 644 -t "$tree/etc/corelog" "$DEPLOY/corelog.toml"
   # A container without a memory limit shares its machine.
   sed -i 's/^memory = /#&/' "$tree/etc/corelog/corelog.toml"

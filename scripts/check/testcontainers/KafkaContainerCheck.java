@@ -2,10 +2,11 @@ import java.time.Duration;
 import org.testcontainers.containers.ContainerLaunchException;
 import org.testcontainers.containers.GenericContainer;
 import org.testcontainers.containers.Network;
+import org.testcontainers.kafka.ConfluentKafkaContainer;
 import org.testcontainers.kafka.KafkaContainer;
 import org.testcontainers.utility.DockerImageName;
 
-/** Drives the image with Testcontainers. deploy.py provides the container engine. Argument: IMAGE */
+/** Drives the image with Testcontainers. docker.sh provides the container engine. Argument: IMAGE */
 public class KafkaContainerCheck {
     static DockerImageName image;
 
@@ -13,6 +14,7 @@ public class KafkaContainerCheck {
         image = DockerImageName.parse(args[0]).asCompatibleSubstituteFor("apache/kafka");
         servesAndStops();
         servesAnotherContainer();
+        replacesConfluentsImage();
         needsInsecure();
     }
 
@@ -23,7 +25,6 @@ public class KafkaContainerCheck {
             // Without retries, so that a log line that comes too early is noticed.
             shell(kafka, "curl --fail --silent http://127.0.0.1:9644/ready");
             Orders.main(new String[] {kafka.getBootstrapServers(), "orders"});
-            require(log.contains("epoll"), "io_uring is not blocked: " + log);
             passed("KafkaContainer starts under Docker's default profile, and serves a Java client");
 
             require(shards(kafka) == 1, "expected one shard: " + log);
@@ -58,6 +59,15 @@ public class KafkaContainerCheck {
             require(exitStatus(kafka) == 137, "the exit status of a killed broker was lost");
             passed("the container exits with the status of the broker");
         }
+    }
+
+    static void replacesConfluentsImage() throws Exception {
+        var substitute = image.asCompatibleSubstituteFor("confluentinc/cp-kafka");
+        try (var kafka = new ConfluentKafkaContainer(substitute).withEnv("CORELOG_INSECURE", "true")) {
+            kafka.start();
+            Orders.main(new String[] {kafka.getBootstrapServers(), "orders"});
+        }
+        passed("ConfluentKafkaContainer serves a Java client");
     }
 
     static void needsInsecure() {

@@ -1,0 +1,304 @@
+"""The checks of docker.sh, which runs this file in a sandbox of lib/containers.sh.
+
+    docker_engine.py WORK [CHECK...]
+
+The commands are taken from the documentation. The user `tester` runs them, in a copy of the files that they need.
+"""
+
+import contextlib
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import traceback
+import urllib.error
+import urllib.request
+import uuid
+from pathlib import Path
+
+from confluent_kafka import Consumer, Producer
+from confluent_kafka.schema_registry import SchemaRegistryClient
+from confluent_kafka.schema_registry.avro import AvroSerializer
+from confluent_kafka.serialization import MessageField, SerializationContext
+from playwright.sync_api import expect, sync_playwright
+from testcontainers.community.kafka import KafkaContainer
+
+sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
+from brokers import TIMEOUT_S, wait_until
+
+ROOT = Path(__file__).resolve().parents[2]
+TESTS = ROOT / "scripts/check/testcontainers"
+WORK = Path(sys.argv[1])
+HOME = Path("/var/lib/tester")
+IMAGE_CONTEXT = HOME / "target/packages/image"
+AS_TESTER = {"user": "tester", "group": "tester", "extra_groups": [], "cwd": HOME,
+             "env": {"HOME": str(HOME), "PATH": f"{HOME}/bin:/run/tools/usr/bin:/usr/bin:/bin"}}
+ORDER_SCHEMA = json.dumps({"type": "record", "name": "Order", "fields": [{"name": "customer", "type": "string"}]})
+HTTP = "http://localhost:9644"
+
+
+def run(*words, check=True, **options):
+    """Runs a command, and returns its standard output and standard error."""
+    done = subprocess.run(list(map(str, words)), stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
+                          stderr=subprocess.STDOUT, text=True, timeout=3 * TIMEOUT_S, **options)
+    assert not check or done.returncode == 0, f"{words} exited with {done.returncode}:\n{done.stdout}"
+    return done.stdout.strip()
+
+
+def shell(script, check=True):
+    return run("bash", "-ec", script, check=check, **AS_TESTER)
+
+
+def passed(description):
+    print(f"  ok  {description}", flush=True)
+
+
+def documented(page, words):
+    """Returns the only code block of the page that contains `words`."""
+    blocks = re.findall(r"^```\w+\n(.*?)^```", (ROOT / "server/docs" / page).read_text(), re.MULTILINE | re.DOTALL)
+    [block] = [it for it in blocks if words in it]
+    return block.strip()
+
+
+def assert_has_example(test, words):
+    """Checks that the file `test` has every line of an example for Testcontainers."""
+    lines = {line.strip() for line in test.read_text().splitlines()}
+    example = {line.strip() for line in documented("testing-applications.md", words).splitlines()}
+    assert example <= lines, f"{test} lacks the documented lines {example - lines}"
+
+
+def wait_until_ready(container):
+    wait_until("the node is ready", lambda: "listening on" in shell(f"docker logs {container}"), interval_s=0.5)
+
+
+def produce(address, value):
+    results = []
+    producer = Producer({"bootstrap.servers": address, "log_level": 2})
+    producer.produce("orders", value, on_delivery=lambda error, _: results.append(error))
+    producer.flush(TIMEOUT_S)
+    assert results == [None], results
+
+
+def consume(address):
+    """Returns the first value of the topic, as a member of a new group."""
+    settings = {"bootstrap.servers": address, "group.id": uuid.uuid4(), "auto.offset.reset": "earliest", "log_level": 2}
+    with contextlib.closing(Consumer(settings)) as consumer:
+        consumer.subscribe(["orders"])
+        return consumer.poll(TIMEOUT_S).value()
+
+
+def assert_serves(address):
+    produce(address, b"one")
+    assert consume(address) == b"one"
+
+
+def http_status(path, headers=None):
+    request = urllib.request.Request(HTTP + path, headers=headers or {})
+    try:
+        return urllib.request.urlopen(request, timeout=TIMEOUT_S).status
+    except urllib.error.HTTPError as error:
+        return error.code
+
+
+def open_ports(container):
+    """Returns the ports on which the container listens beyond loopback."""
+    pid = shell(f"docker inspect --format '{{{{.State.Pid}}}}' {container}")
+    addresses = [line.split()[3] for line in run("nsenter", "--net", "--target", pid, "ss", "-Hltn").splitlines()]
+    assert addresses
+    return {int(it.rsplit(":", 1)[1]) for it in addresses if not it.startswith("127.")}
+
+
+@contextlib.contextmanager
+def in_foreground(command):
+    """Runs a `docker run` command, and yields its container. Then stops it as Ctrl-C does."""
+    process = subprocess.Popen(["bash", "-c", f"exec {command}"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL,
+                               **AS_TESTER)
+    container = wait_until(f"`{command}` runs", lambda: shell("docker ps --quiet"), interval_s=0.5)
+    wait_until_ready(container)
+    yield container
+    run("kill", "-INT", process.pid)
+    assert process.wait(TIMEOUT_S) == 0
+
+
+def prepare_home():
+    shutil.copytree(ROOT / "server/deploy/container", HOME / "server/deploy/container")
+    shutil.copytree(WORK / "packages/image", IMAGE_CONTEXT, symlinks=True)
+    [programs] = IMAGE_CONTEXT.glob("root-*/usr/bin")
+    (HOME / "bin").symlink_to(programs)
+    # The context of a release has the files of both architectures.
+    for architecture in ("amd64", "arm64"):
+        if not (other := IMAGE_CONTEXT / f"root-{architecture}/usr/bin/corelog").exists():
+            run("install", "-D", "/bin/false", other)
+    run("install", "-D", shutil.which("docker-compose"), HOME / ".docker/cli-plugins/docker-compose")
+    run("chown", "--recursive", "tester:", HOME)
+
+
+def build(variables=""):
+    # docker.sh has run the first command, which needs the network.
+    first, command = documented("deployment.md", "docker build").splitlines()
+    assert first == "server/deploy/build.sh image"
+    output = shell(f"{variables} {command}")
+    assert shell("docker run --rm corelog --version") == shell("corelog --version")
+    return output
+
+
+def check_buildkit():
+    assert "exporting to image" in build("DOCKER_BUILDKIT=1")
+    passed("BuildKit builds the image")
+
+
+def check_development():
+    command = documented("testing-applications.md", "docker run")
+    with in_foreground(command) as container:
+        assert open_ports(container) == {9092, 9644}
+        assert f"schema registry on {HTTP}/registry" in shell(f"docker logs {container}")
+        serialize = AvroSerializer(SchemaRegistryClient({"url": f"{HTTP}/registry"}), ORDER_SCHEMA)
+        produce("localhost:9092", serialize({"customer": "Ada"}, SerializationContext("orders", MessageField.VALUE)))
+        with sync_playwright() as playwright:
+            page = playwright.chromium.launch(executable_path=shutil.which("chromium")).new_page()
+            page.set_default_timeout(1000 * TIMEOUT_S)
+            page.goto(HTTP)
+            for link in ("Topics", "orders", "Records"):
+                page.get_by_role("link", name=link, exact=True).first.click()
+            expect(page.get_by_role("cell", name='Avro {"customer":"Ada"}')).to_be_visible(timeout=1000 * TIMEOUT_S)
+            if path := os.environ.get("SCREENSHOT"):
+                page.screenshot(path=path)
+        passed("after one `docker run`, a client on the host writes an Avro record, and the console shows it")
+        for prefix in ("", f"docker exec {container}"):
+            assert "orders-value" in shell(f"{prefix} corelog schema list")
+        for headers, status in (({}, 200), ({"Host": "example.org"}, 403), ({"Origin": "http://example.org"}, 403)):
+            assert http_status("/api/v1/topics", headers) == status
+        passed("the CLI finds the registry from both sides, and other web sites are refused")
+
+    with in_foreground(command.replace(":9092:", ":19092:") + " --advertise localhost:19092"):
+        assert_serves("localhost:19092")
+    passed("--advertise suffices for another port")
+
+    for flag, ports in (("--insecure", set()), ("--dev", {9092})):
+        with in_foreground(command.replace(flag, "--memory 256MiB")) as container:
+            assert open_ports(container) == ports
+            assert "--dev and --insecure" in shell(f"docker logs {container}")
+    with in_foreground(command.replace("--dev", "--memory 256MiB --http 0.0.0.0:9644 --listen :9092")) as container:
+        assert http_status("/api/v1/topics") == http_status("/registry/subjects") == 401
+        assert "--console on" in shell(f"docker exec {container} corelog schema list", check=False)
+    passed("no port opens without --insecure, the console stays closed without --dev, and both name the remedy")
+
+
+def check_seccomp():
+    command = documented("deployment.md", "--security-opt")
+    shell(command)
+    wait_until_ready("corelog")
+    assert "io_uring" in shell("docker exec corelog ls -l /proc/1/fd/")
+    assert "unshare failed" in shell("docker exec corelog unshare --user true", check=False)
+    produce("localhost:9092", b"one")
+    # The registry parses a schema in a child process.
+    run("docker", "exec", "corelog", "curl", "--fail-with-body", "--json", json.dumps({"schema": ORDER_SCHEMA}),
+        f"{HTTP}/registry/subjects/other-value/versions")
+    shell("docker exec corelog loadgen run --duration 1s --rate 100")
+    assert shell("docker stop corelog >/dev/null; docker wait corelog; docker rm corelog >/dev/null") == "0"
+    shell(command)
+    wait_until_ready("corelog")
+    assert consume("localhost:9092") == b"one"
+    passed("under the seccomp profile, io_uring, the registry and loadgen work, and the volume keeps the data")
+
+
+def check_compose():
+    compose = "cd server/deploy/container; docker compose"
+    client = "-b localhost:19092 --command-config ~/corelog-tls/client-admin.properties"
+    shell(documented("deployment.md", "docker compose up"))
+    assert len(json.loads(shell(f"corelog cluster status --json {client}"))["nodes"]) == 3
+    shell(f"corelog topic create orders {client}; echo one | corelog topic produce orders {client}")
+    shell("grep -v keystore corelog-tls/client-admin.properties >anonymous.properties")
+    refusal = shell("! corelog topic list -b localhost:19092 --command-config anonymous.properties")
+    assert "certificate" in refusal.lower(), refusal
+    shell(f"{compose} down; docker compose up --detach --wait")
+    assert "one" in shell(f"corelog topic consume orders -n 1 {client}").split()
+    shell(f"{compose} down --volumes")
+    assert "corelog_" not in shell("docker volume ls")
+    passed("the three nodes become healthy, demand a certificate, and keep the data until `down --volumes`")
+
+    (HOME / "compose.yaml").write_text(documented("testing-applications.md", "healthcheck:"))
+    shell("docker compose up --detach --wait")
+    assert_serves("localhost:9092")
+    assert http_status("/registry/subjects") == 200
+    neighbor = "docker run --rm --network tester_default corelog"
+    assert "one" in shell(f"{neighbor} topic consume orders -n 1 -b kafka:19092").split()
+    assert shell(f"{neighbor} /usr/bin/curl --silent http://kafka:9644/registry/subjects") == "[]"
+    passed("the Compose example serves Kafka clients and the registry, to the host and to other containers")
+
+
+def check_python():
+    assert_has_example(Path(__file__), "get_bootstrap_server")
+    with KafkaContainer("corelog:latest").with_env("CORELOG_INSECURE", "true") as kafka:
+        bootstrap_servers = kafka.get_bootstrap_server()
+        assert_serves(bootstrap_servers)
+        assert int(kafka.exec("du -sm /var/lib/corelog").output.split()[0]) <= 64
+        kafka.get_wrapped_container().stop(timeout=60)
+        assert kafka.get_wrapped_container().wait()["StatusCode"] == 0
+    passed("KafkaContainer starts a small broker, which serves a group and stops cleanly")
+
+    shell(documented("testing-applications.md", "docker tag"))
+    kafka = KafkaContainer("corelog:8.0.0").with_kraft().with_env("CORELOG_INSECURE", "true")
+    with kafka.with_exposed_ports(9644):
+        assert_serves(kafka.get_bootstrap_server())
+        registry = SchemaRegistryClient({"url": f"http://localhost:{kafka.get_exposed_port(9644)}/registry"})
+        assert registry.get_subjects() == []
+    passed("with_kraft works, and the exposed HTTP port has the registry")
+
+    kafka = KafkaContainer("corelog:latest")
+    with contextlib.suppress(RuntimeError, TimeoutError):
+        kafka.start()
+        raise AssertionError("the broker started without CORELOG_INSECURE")
+    assert b"--insecure" in kafka.get_logs()[1]
+    passed("without CORELOG_INSECURE, the start fails and the log names the remedy")
+
+
+def check_node():
+    assert_has_example(TESTS / "kafka.test.js", "withEnvironment")
+    shell(documented("testing-applications.md", "docker tag"))
+    shell("corelog cert certs --node localhost")
+    shell("openssl pkcs12 -export -in certs/node-localhost.pem -out certs/node.p12 -passout pass:secret")
+    run("node", TESTS / "kafka.test.js", cwd=HOME / "certs")
+    passed("KafkaContainer serves a group, also with SCRAM over TLS, and needs CORELOG_INSECURE")
+
+
+def check_go():
+    assert_has_example(TESTS / "kafka_test.go", "kafka.Run")
+    run(WORK / "go-test")
+    passed("kafka.Run serves a group, and needs CORELOG_INSECURE")
+
+
+def check_java():
+    run("javac", "-proc:none", "-cp", WORK / "jars/*", "-d", WORK / "classes", ROOT / "server/examples/Orders.java",
+        TESTS / "KafkaContainerCheck.java")
+    output = run("java", "-XX:TieredStopAtLevel=1", f"-Duser.home={WORK}", "-cp", f"{WORK}/classes:{WORK}/jars/*",
+                 "KafkaContainerCheck", "corelog:latest")
+    print(*(line for line in output.splitlines() if line.startswith("  ok  ")), sep="\n")
+
+
+def main():
+    checks = {name.removeprefix("check_"): check for name, check in globals().items() if name.startswith("check_")}
+    selected = sys.argv[2:] or list(checks)
+    if unknown := set(selected) - set(checks):
+        sys.exit(f"unknown check {', '.join(unknown)}; expected one of: {', '.join(checks)}")
+    prepare_home()
+    print(shell("docker --version; docker compose version"))
+    assert "Successfully built" in build()
+    passed("the classic builder builds the image")
+    failed = []
+    for name in selected:
+        print(name, flush=True)
+        try:
+            checks[name]()
+        except Exception:
+            failed.append(name)
+            traceback.print_exc(file=sys.stdout)
+            print(shell("docker ps --all --quiet | xargs -r -t -n 1 docker logs --tail 25", check=False))
+        shell("docker ps --all --quiet | xargs -r docker rm --force --volumes", check=False)
+    print(f"docker: FAILED: {', '.join(failed)}" if failed else "docker: passed")
+    sys.exit(bool(failed))
+
+
+main()

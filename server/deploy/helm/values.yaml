@@ -5,6 +5,8 @@ image:
   repository: corelog
   # The default is the chart's appVersion.
   tag: ""
+  # Such as sha256:0123... It takes precedence over the tag.
+  digest: ""
   pullPolicy: IfNotPresent
   # The names of secrets with registry credentials.
   pullSecrets: []
@@ -12,17 +14,40 @@ image:
 # 1, or at least 3. The first three nodes are the controllers. A release cannot change between one node and several.
 nodes: 3
 
+# RollingUpdate restarts the pods one by one. With OnDelete, a pod gets new values only when you delete it.
+updateStrategy: RollingUpdate
+
+# Overrides of the checks that keep an upgrade from stopping a node that the cluster needs.
+safety:
+  # Restart pods although another pod is down or not in sync. This can stop all writes.
+  allowUnhealthy: false
+  # Count a degraded broker as in sync, also for evictions. A change restarts the pods.
+  allowDegraded: false
+  # Restart pods although a topic has no more replicas than its min.insync.replicas.
+  allowUnreplicated: false
+  # Lower `nodes` without a decommission.
+  allowRemoval: false
+  # Omit the hook and its Role. Nothing then checks a scale-down, or the first restart of a rollout.
+  skipPreflight: false
+
+rack:
+  # The label of the worker nodes that gives each broker its rack, usually topology.kubernetes.io/zone. The chart then
+  # creates a ClusterRole that can read worker nodes.
+  nodeLabel: ""
+
 # The volume of each node. Kubernetes does not allow these to change.
 storage:
   size: 100Gi
   # The default is the cluster's default storage class.
   className: ""
 
-# A node derives its cores and memory from the limits. With equal requests and whole CPUs, the static CPU manager policy
-# gives the pod CPUs of its own.
+# A node derives its cores and memory from the limits.
 resources:
   requests: {cpu: "2", memory: 4Gi}
   limits: {cpu: "2", memory: 4Gi}
+# Start a node only on CPUs of its own. Needs whole CPUs, requests that equal the limits, and kubelets with
+# `cpuManagerPolicy: static`.
+pinnedCores: false
 
 # With TLS, clients need a certificate and ACLs, and User:CN=admin is a super user. Without TLS, every pod in the
 # Kubernetes cluster has full access. A release with several nodes cannot change `enabled`.
@@ -35,6 +60,11 @@ tls:
   # The key of the secret that holds the CA certificates.
   caKey: ca.pem
 
+sasl:
+  # An existing secret whose key users.txt has the first SCRAM users, as NAME=PASSWORD lines. It adds a SASL_SSL
+  # listener on port 9095, and makes User:admin a super user. The file applies only while the cluster has no users.
+  secretName: ""
+
 metrics:
   # With TLS, an existing secret whose key metrics.token holds the bearer token. The default is the TLS secret.
   secretName: ""
@@ -42,12 +72,23 @@ metrics:
   podMonitor:
     enabled: false
     labels: {}
+  # The alert rules, as a PrometheusRule. Needs podMonitor.
+  alerts:
+    enabled: false
+    labels: {}
+  # The dashboard, as a ConfigMap for Grafana's sidecar. The default label is grafana_dashboard: "1".
+  dashboard:
+    enabled: false
+    labels: {}
 
 # Access from outside Kubernetes, through one service per node.
 external:
   # One entry per node, in order; none for no access. Clients connect to `host` and `port`. For example:
   #   - {host: kafka-0.example.org, port: 9094, annotations: {}}
+  # A change after the third entry restarts no pod, so delete the pod whose address you have changed.
   addresses: []
+  # Whether external clients log in with a password in place of a certificate.
+  sasl: false
   # LoadBalancer, NodePort, or ClusterIP behind your own TCP proxy. `port` is the port of the service. With NodePort, it
   # is the node port too.
   type: LoadBalancer
@@ -73,10 +114,13 @@ env: []
 envFrom: []
 volumes: []
 volumeMounts: []
+# The image, resources and securityContext default to those of the node's container.
+initContainers: []
 # An existing service account.
 serviceAccountName: ""
 
-# The name of the StatefulSet and its service. The default is the name of the release. It cannot change.
+# The name of the StatefulSet and its service. The default is the name of the release. It cannot change. Set it in a
+# subchart, where the parent may use the name of the release.
 name: ""
 
 # Whether the nodes must run on different worker nodes: required or preferred.

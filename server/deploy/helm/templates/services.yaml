@@ -14,6 +14,10 @@ spec:
   selector: {{- include "corelog.selector" . | nindent 4 }}
   ports:
     - {name: kafka, port: 9092, targetPort: kafka}
+    - {name: http, port: 9644, targetPort: http}
+    {{- if (.Values.sasl).secretName }}
+    - {name: sasl, port: 9095, targetPort: 9095}
+    {{- end }}
     {{- if gt (int .Values.nodes) 1 }}
     - {name: cluster, port: 9093, targetPort: cluster}
     {{- end }}

@@ -11,6 +11,31 @@
   {{- fail "nodes is 2; expected 1, or at least 3, because a quorum of two tolerates no failure" }}
 {{- end }}
 
+{{- if and (.Values.sasl).secretName (not .Values.tls.enabled) }}
+  {{- fail "sasl.secretName needs tls.enabled" }}
+{{- end }}
+{{- if and $external.sasl (not (.Values.sasl).secretName) }}
+  {{- fail "external.sasl needs the first users in sasl.secretName" }}
+{{- end }}
+{{- if and (.Values.metrics.alerts).enabled (not .Values.metrics.podMonitor.enabled) }}
+  {{- fail "metrics.alerts.enabled needs metrics.podMonitor.enabled, because the rules select its job" }}
+{{- end }}
+
+{{- if .Values.pinnedCores }}
+  {{- if not (regexMatch "^[1-9][0-9]*(000m)?$" (toString ((.Values.resources).limits).cpu)) }}
+    {{- fail "pinnedCores needs a whole number of CPUs in resources.limits.cpu" }}
+  {{- end }}
+  {{- $pod := (include "corelog.pod" . | fromYaml).spec }}
+  {{- range $container := concat $pod.containers $pod.initContainers }}
+    {{- range list "cpu" "memory" }}
+      {{- $limit := dig "resources" "limits" . "" $container | toString }}
+      {{- if or (not $limit) (ne $limit (dig "resources" "requests" . $limit $container | toString)) }}
+        {{- fail (printf "pinnedCores needs an equal request and limit of %s for the container %s" . $container.name) }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
 {{- with $external.addresses }}
   {{- if ne (len .) $nodes }}
     {{- fail (printf "external.addresses has %d entries; expected one for each of the %d nodes" (len .) $nodes) }}

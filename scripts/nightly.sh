@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The checks that take too long for ci.sh. A full run takes several hours and should have the machine to itself.
-# A step that cannot run fails. `faults`, `gray`, `machines`, `deploy`, `docker` and `soak` need root, and `advisories`
-# needs github.com. `aarch64`, `deploy`, `docker`, `workflows` and `soak` need micromamba.
+# A step that cannot run fails. `faults`, `gray`, `machines`, `deploy`, `docker`, `kubernetes` and `soak` need root,
+# and `advisories` needs github.com. `aarch64`, `deploy`, `docker`, `kubernetes`, `workflows` and `soak` need micromamba.
 #   scripts/nightly.sh           run all steps
 #   scripts/nightly.sh STEP...   run the named steps
 #   scripts/nightly.sh --list    list the steps
@@ -30,7 +30,7 @@ ALL_STEPS=(deny advisories models strict-tests release-scripts planted-bugs node
   combined-seeds mirror-seeds schema-seeds gray-matrix large-failover requests http-requests http-api fuzz faults kill9
   kill-streams flink burrow mirror rolling mixed-cluster acl-ranges storms gray power-cut large-machines old-kernel aarch64
   machines many-cpus no-io-uring epoll log-cleanup redpanda tiered-azure cli explain avro-compatibility workflows
-  deploy docker soak)
+  deploy docker kubernetes soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -206,6 +206,7 @@ step_cli() { install_missing java:default-jdk-headless mvn:maven; build_release;
 step_explain() { scripts/check/explain.sh; }
 step_avro_compatibility() { install_missing javac:default-jdk-headless mvn:maven; scripts/check/avro-compatibility.sh; }
 step_docker() { BROKER='' LOADGEN='' scripts/check/docker.sh; }
+step_kubernetes() { build_release; scripts/check/kubernetes.sh; }
 step_deploy() { scripts/check/deploy.sh; }
 step_soak() {
   if [ -z "${ARCHIVE:-}" ]; then

@@ -2,9 +2,7 @@
 
     deploy.py WORK DEBIAN_ROOT [CHECK...]
 
-The Kubernetes check reads the real files and starts each container with runc, with the user, environment, arguments,
-mounts and seccomp profile that the file gives it. It stands in for the orchestrator: a bridge connects the containers,
-and a hosts file replaces DNS. The examples use Podman, which also runs runc.
+The check of the image starts its containers with runc, on a bridge. The examples use Podman, which also runs runc.
 """
 
 import contextlib
@@ -15,18 +13,12 @@ import multiprocessing
 import os
 import platform
 import re
-import secrets
 import shlex
 import shutil
-import socket
-import ssl
 import subprocess
 import sys
-import threading
 import time
 import traceback
-import urllib.error
-import urllib.request
 from pathlib import Path
 
 import yaml
@@ -69,17 +61,8 @@ def package(extension):
 class Topic:
     """A topic whose records are consecutive numbers."""
 
-    def __init__(self, address, certificates=None):
+    def __init__(self, address):
         self.count, self.kcat = 0, ["kcat", "-b", address, "-t", "numbers"]
-        if certificates:
-            key = certificates / "client-admin.pem"
-            for setting in (
-                "security.protocol=SSL",
-                f"ssl.ca.location={certificates}/ca.pem",
-                f"ssl.key.location={key}",
-                f"ssl.certificate.location={key}",
-            ):
-                self.kcat += ["-X", setting]
 
     def produce(self):
         records = "".join(f"{number}\n" for number in range(self.count, self.count + 100))
@@ -330,7 +313,7 @@ class Container:
 
     all = []
 
-    def __init__(self, name, *, mounts, seccomp, args=(), env=None, user=None, aliases=()):
+    def __init__(self, name, *, mounts, seccomp, args=(), env=None):
         self.name, self.process, self.bundle = name, None, WORK / "bundles" / name
         self.address = f"{SUBNET}.{len(Container.all) + 2}"
         link = f"veth{len(Container.all)}"
@@ -346,10 +329,10 @@ class Container:
             input=f"addr add {self.address}/24 dev eth0\nlink set eth0 up\nlink set lo up\n",
         )
         with open(WORK / "hosts", "a") as hosts:
-            print(self.address, name, *aliases, file=hosts)
+            print(self.address, name, file=hosts)
 
         image = image_config()
-        uid, gid = user or map(int, image["User"].split(":"))
+        uid, gid = map(int, image["User"].split(":"))
         assert uid != 0
         variables = dict(it.split("=", 1) for it in image["Env"]) | (env or {})
         binds = [(WORK / "hosts", "/etc/hosts", "ro"), *mounts]
@@ -477,25 +460,6 @@ def check_image():
     assert "RUNNING" not in node.log() and "name-with.dash" in node.log()
     node.stop()
     passed("Kafka's start script passes every variable on, and reports no readiness while the node waits")
-
-
-def publish_port(port, target):
-    """Forwards connections from a loopback port to the address `target`."""
-    def copy(source, sink):
-        with contextlib.suppress(OSError):
-            while data := source.recv(1 << 16):
-                sink.sendall(data)
-            sink.shutdown(socket.SHUT_WR)
-
-    def accept(server):
-        while True:
-            client, _ = server.accept()
-            with contextlib.suppress(OSError):
-                node = socket.create_connection(target)
-                for pair in ((client, node), (node, client)):
-                    threading.Thread(target=copy, args=pair, daemon=True).start()
-
-    threading.Thread(target=accept, args=[socket.create_server(("127.0.0.1", port))], daemon=True).start()
 
 
 # --- Podman
@@ -650,7 +614,10 @@ def check_chart():
         "volumeMounts": [{"name": "users", "mountPath": "/users"}], "serviceAccountName": "s3",
         "antiAffinity": "preferred", "nodeSelector": {"a": "b"}, "tolerations": [{"operator": "Exists"}],
         "nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": []}, "priorityClassName": "high",
-        "podAnnotations": {"a": "b"}, "podLabels": {"a": "b"}, "podSecurityContext": {"runAsUser": None}}
+        "podAnnotations": {"a": "b"}, "podLabels": {"a": "b"}, "podSecurityContext": {"runAsUser": None},
+        "rack": {"nodeLabel": "zone"}, "sasl": {"secretName": "users"}, "initContainers": [{"name": "first"}],
+        "pinnedCores": True, "updateStrategy": "OnDelete", "safety": {"allowDegraded": True},
+        "metrics": {"dashboard": {"enabled": True}}}
     manifests = []
     for values in ({}, {"nodes": 1, "tls": {"enabled": False}}, everything):
         helm("lint", "--strict", values=values)
@@ -665,11 +632,36 @@ def check_chart():
     assert pod_template({}) == pod_template({"nodes": 4}) != pod_template({"config": {"num.partitions": 2}})
     passed("a change of the configuration restarts the pods, and a further broker does not")
 
+    digest = "sha256:" + "0" * 64
+    pod = pod_template({"image": {"digest": digest}, "metrics": {"secretName": "token"},
+                        "tls": {"secretName": "issued", "certificateKey": "all.pem", "caKey": "ca.crt"}})["spec"]
+    assert all(it["image"].endswith(f"@{digest}") for it in pod["containers"] + pod["initContainers"])
+    [sources] = [it["projected"]["sources"] for it in pod["volumes"] if it["name"] == "tls"]
+    assert {item["path"]: (it["secret"]["name"], item["key"]) for it in sources for item in it["secret"]["items"]} == {
+        "node.pem": ("issued", "all.pem"), "ca.pem": ("issued", "ca.crt"), "metrics.token": ("token", "metrics.token")}
+    passed("the pods use the image's digest, and the secrets of another issuer")
+
+    objects = render("events", {"metrics": {it: {"enabled": True} for it in ("podMonitor", "alerts", "dashboard")}})
+    dashboard = json.loads((DEPLOY / "monitoring/dashboard.json").read_text())
+    assert json.loads(objects["ConfigMap"][1]["data"]["corelog.json"]) == dashboard
+    rules = objects["PrometheusRule"][0]["spec"]
+    assert all(f'job="{NAMESPACE}/events"' in rule["expr"] for group in rules["groups"] for rule in group["rules"])
+    # The rules' own tests have several jobs.
+    (WORK / "alerts.yml").write_text(json.dumps(rules).replace(f'job=\\"{NAMESPACE}/events', 'job!=\\"web'))
+    run("promtool", "test", "rules", shutil.copy(DEPLOY / "monitoring/alerts.test.yml", WORK))
+    passed("the chart has the dashboard, and alert rules that select the release and pass their tests")
+
     for words, values in [
         ("nodes is 2", {"nodes": 2}),
         ("replicas", {"replicas": 3}),
         ("the name is", {"name": "n" * 53}),
         ("the chart sets", {"config": {"data-dir": "/elsewhere"}}),
+        ("the chart sets", {"config": {"rack": "a"}, "rack": {"nodeLabel": "zone"}}),
+        ("needs tls.enabled", {"tls": {"enabled": False}, "sasl": {"secretName": "users"}}),
+        ("sasl.secretName", {"external": {"sasl": True}}),
+        ("podMonitor", {"metrics": {"alerts": {"enabled": True}}}),
+        ("whole number", {"pinnedCores": True, "resources": {"limits": {"cpu": "2500m"}}}),
+        ("container first", {"pinnedCores": True, "initContainers": [{"name": "first", "resources": {}}]}),
         ("in quotes", {"config": {"log.retention.ms": 2**63 - 1}}),
         ("one for each", {"external": {"addresses": THREE_ADDRESSES[:2]}}),
         ("twice", {"external": {"addresses": THREE_ADDRESSES[:1] * 3}}),
@@ -682,205 +674,6 @@ def check_chart():
         else:
             raise AssertionError(f"the chart accepts {values}")
     passed("the chart refuses values that cannot work, and gives the reason")
-
-
-def get(url, context, headers=None):
-    """Returns the status and body of the response, or status 0 if the request failed."""
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
-    try:
-        with opener.open(urllib.request.Request(url, headers=headers or {}), timeout=10) as response:
-            return response.status, response.read().decode()
-    except urllib.error.HTTPError as error:
-        return error.code, error.read().decode()
-    except OSError:
-        return 0, ""
-
-
-class Release:
-    """The pods and services of a rendered chart. `secrets` has the contents of each secret, by name and key."""
-
-    def __init__(self, name, values, secrets=None):
-        self.objects = render(name, values)
-        stateful_set = self.objects["StatefulSet"][0]["spec"]
-        self.pod = stateful_set["template"]["spec"]
-        [self.spec] = self.pod["containers"]
-        self.ports = {port["name"]: port["containerPort"] for port in self.spec["ports"]}
-        self.group = self.pod["securityContext"]["fsGroup"]
-        self.domain = f"{stateful_set['serviceName']}.{NAMESPACE}.svc"
-        self.volumes = {it["name"]: self.fill(volume(f"{name}-{it['name']}", "0:0", "755"), it, secrets)
-                        for it in self.pod["volumes"]}
-        self.nodes = [self.container(f"{name}-{index}") for index in range(stateful_set["replicas"])]
-        self.bootstrap = ",".join(f"{node.name}.{self.domain}:{self.ports['kafka']}" for node in self.nodes)
-
-        def selected(selector):
-            labels = stateful_set["template"]["metadata"]["labels"]
-            return [node for node in self.nodes
-                    if selector.items() <= (labels | {"statefulset.kubernetes.io/pod-name": node.name}).items()]
-
-        for it in self.objects.get("PodDisruptionBudget", []) + self.objects.get("PodMonitor", []):
-            assert selected(it["spec"]["selector"]["matchLabels"]) == self.nodes
-        headless, *external = self.objects["Service"]
-        assert headless["metadata"]["name"] == stateful_set["serviceName"] and headless["spec"]["clusterIP"] == "None"
-        assert selected(headless["spec"]["selector"]) == self.nodes
-        assert stateful_set["podManagementPolicy"] == "Parallel"
-        assert all(it["spec"]["publishNotReadyAddresses"] for it in self.objects["Service"])
-        for service in external:
-            [node] = selected(service["spec"]["selector"])
-            [port] = service["spec"]["ports"]
-            outer = port["nodePort" if service["spec"]["type"] == "NodePort" else "port"]
-            publish_port(outer, (node.address, self.ports[port["targetPort"]]))
-
-    def fill(self, folder, source, secrets):
-        if "configMap" in source:
-            [config_map] = self.objects["ConfigMap"]
-            assert config_map["metadata"]["name"] == source["configMap"]["name"]
-            files = config_map["data"]
-            mode = 0o644
-        else:
-            projected = [it["secret"] for it in source["projected"]["sources"]]
-            files = {item["path"]: secrets[it["name"]][item["key"]] for it in projected for item in it["items"]}
-            mode = source["projected"]["defaultMode"]
-        for name, text in files.items():
-            (folder / name).write_text(text)
-            os.chown(folder / name, 0, self.group)
-            (folder / name).chmod(mode)
-        return folder
-
-    def claim(self, name):
-        return volume(f"data-{name}", f"0:{self.group}", "2775")
-
-    def container(self, name):
-        env = {it["name"]: {"metadata.name": name}[it["valueFrom"]["fieldRef"]["fieldPath"]] for it in self.spec["env"]}
-        # In place of the limits, which the node would read from its cgroup.
-        env["CORELOG_MEMORY"] = "256MiB"
-        args = [re.sub(r"\$\((\w+)\)", lambda match: env[match[1]], it) for it in self.spec["args"]]
-        sources = self.volumes | {"data": self.claim(name)}
-        mounts = [(sources[it["name"]], it["mountPath"], "ro" if it.get("readOnly") else "rw")
-                  for it in self.spec["volumeMounts"]]
-        context = self.pod["securityContext"]
-        profile = {"RuntimeDefault": docker_profile, "Localhost": seccomp_profile}[context["seccompProfile"]["type"]]
-        return Container(name, args=args, env=env, mounts=mounts, user=[context["runAsUser"], context["runAsGroup"]],
-                         seccomp=profile(), aliases=[f"{name}.{self.domain}", self.domain])
-
-    def probe(self, node, kind):
-        """Like the kubelet, sends no credentials and does not verify the certificate."""
-        assert node.process.poll() is None, f"{node.name} has exited"
-        request = self.spec[f"{kind}Probe"]["httpGet"]
-        url = f"{request['scheme'].lower()}://{node.address}:{self.ports[request['port']]}{request['path']}"
-        return get(url, ssl._create_unverified_context())[0]
-
-    def start(self, *nodes):
-        """Starts the nodes, or else all that do not run, and waits until all are ready."""
-        for node in nodes or [node for node in self.nodes if not node.process]:
-            node.start()
-        for node in self.nodes:
-            wait_until(f"{node.name} is ready", lambda: self.probe(node, "readiness") == 200)
-
-    def stop(self):
-        for node in self.nodes:
-            node.stop()
-            assert all(isinstance(json.loads(line), dict) for line in node.log().splitlines())
-
-
-def issue_certificates(name, nodes, addresses):
-    """Follows kubernetes.md. Returns the folder of the certificates, and the contents of the secret."""
-    folder = WORK / f"certs-{name}"
-    domain = f"{name}.{NAMESPACE}.svc"
-    hosts = [domain, *(f"{name}-{index}.{domain}" for index in range(nodes)), *(it["host"] for it in addresses)]
-    run(BINARY, "cert", folder, "--client=admin", "--node", ",".join(hosts))
-    return folder, {"ca.pem": (folder / "ca.pem").read_text(), "node.pem": (folder / f"node-{domain}.pem").read_text(),
-                    "metrics.token": secrets.token_hex(16)}
-
-
-def verify_external_access(addresses, certificates):
-    """Returns the topic, as a client outside Kubernetes sees it."""
-    with open(WORK / "hosts", "a") as hosts:
-        print("127.0.0.1", *(it["host"] for it in addresses), file=hosts)
-    expected = [f"{it['host']}:{it['port']}" for it in addresses]
-    topic = Topic(expected[0], certificates)
-    topic.produce()
-    topic.verify()
-    brokers = json.loads(run(*topic.kcat, "-L", "-J"))["brokers"]
-    assert {it["id"]: it["name"] for it in brokers} == dict(enumerate(expected))
-    return topic
-
-
-def check_kubernetes():
-    certificates, secret = issue_certificates("secure", 3, THREE_ADDRESSES)
-    values = {"external": {"addresses": THREE_ADDRESSES}, "metrics": {"podMonitor": {"enabled": True}},
-              "config": {"log.retention.ms": 604800000}}
-    release = Release("secure", values, {"secure-tls": secret})
-    first = release.nodes[0].start()
-    wait_until("the startup probe succeeds", lambda: release.probe(first, "startup") == 200)
-    assert (release.probe(first, "liveness"), release.probe(first, "readiness")) == (200, 503)
-    passed("a pod that waits for the other voters is live, but not ready")
-    release.start()
-    assert not first.uses_io_uring()
-    topic = Topic(release.bootstrap, certificates)
-    topic.count = verify_external_access(THREE_ADDRESSES, certificates).count
-    topic.produce()
-    topic.verify()
-    for address in (f"{release.domain}:9092", "{host}:{port}".format(**THREE_ADDRESSES[0])):
-        without_certificate = ["-X", "security.protocol=SSL", "-X", f"ssl.ca.location={certificates}/ca.pem"]
-        assert not succeeds("kcat", "-L", "-m", "2", "-b", address, *without_certificate)
-    run(*first.runc("exec", "corelog", "cluster", "status", "-b", f"{release.domain}:9092", "--command-config",
-                    "/dev/stdin"), input=(certificates / "client-admin.properties").read_text())
-    passed("three pods form a cluster under the default profile, and serve certified clients inside and outside")
-
-    [endpoint] = release.objects["PodMonitor"][0]["spec"]["podMetricsEndpoints"]
-    tls = endpoint["tlsConfig"]
-    with open(WORK / "hosts", "a") as hosts:
-        print(first.address, tls["serverName"], file=hosts)
-    url = f"{endpoint['scheme']}://{tls['serverName']}:{release.ports[endpoint['port']]}{endpoint['path']}"
-    context = ssl.create_default_context(cadata=secret[tls["ca"]["secret"]["key"]])
-    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
-    token = secret[endpoint["authorization"]["credentials"]["key"]]
-    assert (
-        "corelog_ready 1" in get(url, context, {"Authorization": f"Bearer {token}"})[1] and get(url, context)[0] == 401
-    )
-    passed("the settings of the PodMonitor can read the metrics, which need the token")
-
-    for loses_volume in (False, True):
-        for node in reversed(release.nodes):
-            node.stop()
-            if loses_volume:
-                shutil.rmtree(release.claim(node.name))
-                release.claim(node.name)
-            topic.produce()
-            release.start(node)
-        topic.verify()
-        passed(
-            f"a rolling restart {'onto empty volumes ' * loses_volume}that "
-            "waits for the readiness probe loses no record"
-        )
-    release.stop()
-    passed("every line of output is JSON")
-
-    addresses = [{"host": "worker.example.org", "port": 30094}]
-    certificates, secret = issue_certificates("single", 1, addresses)
-    values = {"nodes": 1, "external": {"type": "NodePort", "addresses": addresses},
-              "seccomp": {"localhostProfile": "corelog.json"}, "metrics": {"secretName": "token"},
-              "tls": {"secretName": "issued", "certificateKey": "tls-combined.pem", "caKey": "ca.crt"}}
-    release = Release("single", values, {"issued": {"tls-combined.pem": secret["node.pem"], "ca.crt": secret["ca.pem"]},
-                                         "token": {"metrics.token": secret["metrics.token"]}})
-    release.start()
-    assert release.nodes[0].uses_io_uring()
-    topic = verify_external_access(addresses, certificates)
-    release.stop()
-    release.start(*release.nodes)
-    topic.verify()
-    release.stop()
-    passed("one pod with TLS, a node port and Corelog's seccomp profile uses io_uring, and keeps its records")
-
-    for nodes in (1, 4):
-        release = Release(f"plain{nodes}", {"nodes": nodes, "tls": {"enabled": False}})
-        release.start()
-        topic = Topic(release.bootstrap)
-        topic.produce()
-        topic.verify()
-        assert len(json.loads(run(*topic.kcat, "-L", "-J"))["brokers"]) == nodes
-        release.stop()
-    passed("one pod, and three controllers with a further broker, serve clients without TLS")
 
 
 def main():

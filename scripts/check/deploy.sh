@@ -10,7 +10,6 @@
 #   image           the entry point, under Corelog's seccomp profile and under Docker's default profile
 #   examples        the containers of server/docs/testing-applications.md, started with Podman
 #   chart           helm lint, the Kubernetes schemas, and the values that the Helm chart must refuse
-#   kubernetes      the chart's pods, started with runc: bootstrap, external access, rolling restart and a lost volume
 # Environment (defaults in parentheses):
 #   BINARY, LOADGEN  existing binaries of corelog and loadgen (a new static build)
 #   RELEASE          output directory of scripts/release.sh, whose packages and image to test (new ones)
@@ -39,6 +38,7 @@ if [ ! -x "$CACHE/venv/bin/kubernetes-validate" ]; then
 fi
 PATH=$CACHE/venv/bin:$PATH
 install_from_conda helm kubernetes-helm
+source scripts/lib/prometheus.sh
 
 # Not in /tmp, which may be a tmpfs without direct I/O.
 WORK=$(mktemp -d /var/tmp/corelog-deploy.XXXXXX)
@@ -62,7 +62,7 @@ fi
 export CONTAINERS_STORAGE_CONF=$WORK/storage.conf
 printf '[storage]\ndriver = "overlay"\ngraphroot = "%s"\nrunroot = "%s"\n' "$WORK/storage" "$WORK/run" \
   >"$CONTAINERS_STORAGE_CONF"
-if is_selected 'image|examples|kubernetes'; then
+if is_selected 'image|examples'; then
   # The module from which Docker takes its default seccomp profile.
   module=$(cd "$WORK" && go mod download -json github.com/moby/profiles/seccomp@v0.3.0)
   cp "$(sed -n 's/.*"Dir": "\(.*\)",/\1/p' <<<"$module")/default.json" "$WORK/docker-seccomp.json"

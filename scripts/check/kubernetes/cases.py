@@ -154,7 +154,9 @@ def upgrade(release):
         load.check_running()
         load.process.send_signal(signal.SIGINT)
         load.process.wait(TIMEOUT_S)
-    print(load.process.returncode, load.printed())
+    print(load.printed())
+    # A run that has failed exits with status 1, also after the signal.
+    assert load.process.returncode == 130
     assert not set(before) & set(release.processes(0, 1, 2))
     passed("a healthy upgrade replaces all pods under loadgen, without an error")
 
@@ -212,7 +214,7 @@ def failure(release):
                 assert release.processes(spared) == before
             release.await_rollout()
         assert release.processes(spared) != before
-        passed(f"pod {failing} fails while pod {restarting} restarts; the rollout halts, and continues after the repair")
+        passed(f"pod {failing} fails while pod {restarting} restarts; the rollout halts until the repair")
 
 
 def degraded(release):
@@ -266,7 +268,7 @@ def cold_start(release):
         with held(release, 0):
             release.kubectl("delete", "pods", "--all", "--now")
             release.await_pending(0)
-            wait("pod 2 passes its startup probe", lambda: release.pods()[2]["status"]["containerStatuses"][0]["started"])
+            wait("pod 2 has started", lambda: release.pods()[2]["status"]["containerStatuses"][0]["started"])
         release.await_rollout()
     passed("the cluster returns after all pods were deleted, and no pod is held outside a rollout")
 

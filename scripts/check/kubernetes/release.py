@@ -141,7 +141,7 @@ class Release:
     def describe(self):
         return self.shell("""kubectl -n $NAMESPACE get pods
             kubectl -n $NAMESPACE events | tail -n 20
-            kubectl -n $NAMESPACE logs -l app.kubernetes.io/instance --all-containers --prefix --tail 15 2>&1 || true""")
+            kubectl -n $NAMESPACE logs -l app.kubernetes.io/instance --all-containers --prefix 2>&1 || true""")
 
     def delete(self):
         self.shell("""helm -n $NAMESPACE uninstall corelog --ignore-not-found

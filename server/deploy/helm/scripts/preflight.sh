@@ -2,8 +2,7 @@
 # change would stop a node that the cluster cannot spare. Changes nothing.
 # shellcheck disable=SC2153,SC2154 # lib.sh sets `status` and `body`.
 refuse() {
-  echo "Refused, because $*"
-  echo "Nothing has changed. A rollback takes no values; its override is --no-hooks."
+  echo "Refused, because $* (The override for helm rollback is --no-hooks.)"
   exit 1
 }
 

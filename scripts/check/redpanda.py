@@ -2,6 +2,7 @@
 
 import socketserver
 import struct
+import subprocess
 import sys
 import tempfile
 import threading
@@ -81,7 +82,8 @@ def migrate(cluster):
     client = wire.Client(SOURCE)
     for topic in [*TOPICS, "_redpanda.audit_log"]:
         client.create(topic, 1)
-    producer = Producer({"bootstrap.servers": f"127.0.0.1:{SOURCE}", "transactional.id": "shop", "log_level": 0})
+    producer = Producer({"bootstrap.servers": f"127.0.0.1:{SOURCE}", "transactional.id": "shop", "log_level": 0,
+                         "transaction.timeout.ms": 600_000})
     producer.init_transactions(TIMEOUT_S)
     begin(producer, [b"one", b"two"])
     producer.commit_transaction(TIMEOUT_S)
@@ -101,12 +103,13 @@ def migrate(cluster):
     begin(producer, [])
     verified = cluster.run("mirror verify old")
     assert "Compared 14 offsets" in verified, verified
-    waiting = cluster.attempt("mirror promote old --unfenced --yes --timeout 5s")
-    assert waiting.returncode != 0, "the promotion has passed offsets that could have records"
-    wait_until("the remedy", lambda: "open transactions" in cluster.attempt("mirror status old --json").stdout)
-
-    producer.abort_transaction(TIMEOUT_S)
-    print(cluster.run("mirror promote old --unfenced --yes"), end="")
+    promotion = subprocess.Popen(cluster.command("mirror promote old --unfenced --yes"))
+    try:
+        wait_until("the remedy", lambda: "open transactions" in cluster.attempt("mirror status old --json").stdout)
+        producer.abort_transaction(TIMEOUT_S)
+        assert promotion.wait(TIMEOUT_S) == 0
+    finally:
+        promotion.kill()
     verified = cluster.run("mirror verify old")
     assert "Compared 20 offsets" in verified, verified
     cluster.run("topic produce orders", input="three\n")

@@ -66,7 +66,7 @@ def assert_has_example(test, words):
     """Checks that the file `test` has every line of an example for Testcontainers."""
     lines = {line.strip() for line in test.read_text().splitlines()}
     example = {line.strip() for line in documented("testing-applications.md", words).splitlines()}
-    assert example <= lines, f"{test} lacks the documented lines {example - lines}"
+    assert example <= lines, f"{test} is missing the documented lines {example - lines}"
 
 
 def wait_until_ready(container):

@@ -40,10 +40,6 @@ impl Judgement {
             Judgement::NoiseUnknown => "noise unknown",
         }
     }
-
-    pub(crate) fn is_difference(self) -> bool {
-        matches!(self, Judgement::Better | Judgement::Worse)
-    }
 }
 
 /// One metric of one result.
@@ -221,7 +217,8 @@ mod tests {
     #[test]
     fn many_metrics_and_results_share_one_risk() {
         let mut noise = Noise::default();
-        let claims = |metric: &Metric| (1..4).any(|index| metric.judge(index).unwrap().is_difference());
+        let differences = [Judgement::Better, Judgement::Worse];
+        let claims = |metric: &Metric| (1..4).any(|index| differences.contains(&metric.judge(index).unwrap()));
         let wrong = (0..500).filter(|_| compare(&mut noise, &[1.0; 4], true).iter().any(claims)).count();
         assert!(wrong <= 25, "{wrong} of 500");
     }

@@ -1,6 +1,6 @@
 //! Limits the size of the registry, and the share of it that one topic or one user can take (G18).
 //!
-//! A share is a multiple of the space that stays free. It shrinks as the registry fills, so a small subject finds room
+//! A share is a multiple of the space that stays free. It shrinks as the registry fills, so a small subject still fits
 //! after the large ones have been stopped. The registry stores no authors: a user's subjects are those it may write.
 
 use engine_metadata::metadata::acls::Operation;
@@ -31,8 +31,8 @@ impl Session<'_> {
         let free = self.check_capacity(state, bytes)?;
         let check = |owner: &str, share: usize, has: &dyn Fn(Scope<'_>) -> bool| {
             let subjects = || state.subjects.keys().map(|it| &**it).filter(|it| has(Scope::of(Some(*it))));
-            let is_roomy = state.bytes.max(state.record_bytes) <= share;
-            if is_roomy || subjects().map(|it| state.bytes_of(it)).sum::<usize>() <= share {
+            let is_all_within_share = state.bytes.max(state.record_bytes) <= share;
+            if is_all_within_share || subjects().map(|it| state.bytes_of(it)).sum::<usize>() <= share {
                 return Ok(());
             }
             let reason = format!("The subjects {owner} have used up their share of the registry");

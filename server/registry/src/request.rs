@@ -76,7 +76,7 @@ pub(crate) enum QueryKind {
 
 #[derive(Debug)]
 pub(crate) enum ChangeKind {
-    Register(Name, Submitted),
+    Register(Name, Box<Submitted>),
     DeleteVersion(Name, Selector),
     DeleteSubject(Name),
     /// The fields are those of the stored value.
@@ -243,7 +243,7 @@ fn route(method: &str, path: &[&str], body: &[u8]) -> Result<Option<Route>, Erro
         ("DELETE", ["subjects", name]) => Change(C::DeleteSubject(subject(name)?)),
         ("GET", ["subjects", name, "metadata"]) => Query(Q::ByMetadata(subject(name)?)),
         ("GET", ["subjects", name, "versions"]) => Query(Q::Versions(subject(name)?)),
-        ("POST", ["subjects", name, "versions"]) => Change(C::Register(subject(name)?, submitted(body)?)),
+        ("POST", ["subjects", name, "versions"]) => Change(C::Register(subject(name)?, Box::new(submitted(body)?))),
         ("GET", ["subjects", name, "versions", number]) => version(name, number, Part::All)?,
         ("GET", ["subjects", name, "versions", number, "schema"]) => version(name, number, Part::Text)?,
         ("GET", ["subjects", name, "versions", number, "referencedby"]) => version(name, number, Part::ReferencedBy)?,

@@ -401,7 +401,7 @@ fn no_id_is_reused_after_retention_has_emptied_the_topic() {
 }
 
 #[test]
-fn one_topic_or_one_user_leaves_room_for_the_others() {
+fn one_topic_or_one_user_leaves_space_for_the_others() {
     let node = Node::new();
     node.max_bytes.set(200_000);
     node.send("PUT /config", json!({ "compatibility": "NONE" })).unwrap();

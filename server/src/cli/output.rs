@@ -132,6 +132,19 @@ pub(super) fn progress(message: &'static str, length: u64, amounts: &str) -> Pro
     ProgressBar::new(length).with_style(style.expect("the template is valid")).with_message(message)
 }
 
+/// The most lines that [`listing`] shows.
+const MAX_LISTED: usize = 50;
+
+/// Returns a line break, a heading and indented lines, or nothing if there are no lines.
+pub(super) fn listing(heading: &str, lines: &[String]) -> String {
+    let listed: String = lines.iter().take(MAX_LISTED).map(|line| format!("\n  {}", escape(line))).collect();
+    match lines.len() {
+        0 => String::new(),
+        1..=MAX_LISTED => format!("\n{heading}:{listed}"),
+        all => format!("\n{heading}:{listed}\n  And {} more.", all - MAX_LISTED),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -23,11 +23,8 @@ use super::unusable::{self, Unusable};
 use crate::cli::args::ClientArgs;
 use crate::cli::interrupt::Interrupt;
 use crate::cli::outcome::{Failure, Outcome, health};
-use crate::cli::output::{DRY_RUN, count, escape, note};
+use crate::cli::output::{DRY_RUN, count, listing, note};
 use crate::registry::client::{RegistryClient, RegistryLogin};
-
-/// The most conflicts, problems or configs that are printed as text.
-const MAX_LISTED: usize = 50;
 
 #[derive(Debug, Args)]
 pub(super) struct ImportArgs {
@@ -92,16 +89,6 @@ impl Report {
         }
         let ids = count(self.verified_ids, "schema id");
         format!("Copied {versions}, soft-deleted {deleted} and set {configs}. Verified {ids}.{problems}")
-    }
-}
-
-/// Returns a line break, a heading and indented lines, or nothing if there are no lines.
-pub(super) fn listing(heading: &str, lines: &[String]) -> String {
-    let listed: String = lines.iter().take(MAX_LISTED).map(|line| format!("\n  {}", escape(line))).collect();
-    match lines.len() {
-        0 => String::new(),
-        1..=MAX_LISTED => format!("\n{heading}:{listed}"),
-        all => format!("\n{heading}:{listed}\n  And {} more.", all - MAX_LISTED),
     }
 }
 

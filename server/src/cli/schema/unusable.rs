@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::api::{Reader, RegistryResult, optional};
-use super::import::listing;
+use crate::cli::output::listing;
 
 /// A schema that does not parse, with one of its versions.
 #[derive(Serialize, Deserialize)]

@@ -28,7 +28,7 @@ const PROCESS_BYTES: usize = 12 << 20;
 /// The limit of a command's worker.
 const COMMAND_WORKER_BYTES: usize = 512 << 20;
 /// How long a command repeats a job whose worker gets too little CPU time. No client waits for a command.
-const COMMAND_PATIENCE: Duration = Duration::from_mins(2);
+const COMMAND_EXTRA_TIME: Duration = Duration::from_mins(2);
 /// The memory of a reply as a multiple of its size: the bytes, and the parsed form.
 const REPLY_FACTOR: usize = 2;
 /// The CPU time that a job may use before it must give way to a waiting job.
@@ -99,14 +99,14 @@ impl Pool {
         replies: &mut Vec<Reply>,
     ) -> Result<(), WorkerError> {
         let deadline = now() + max_wait;
-        let is_patient = || self.memory.is_none() && now() < deadline + COMMAND_PATIENCE;
+        let may_wait_longer = || self.memory.is_none() && now() < deadline + COMMAND_EXTRA_TIME;
         let mut lease = self.lease(false, deadline)?;
         loop {
             replies.clear();
             let is_reused = lease.worker.process.is_some();
             let mut process = match lease.worker.process.take().map_or_else(|| self.start(), Ok) {
                 Ok(process) => process,
-                Err(error) if error.kind() == io::ErrorKind::TimedOut && is_patient() => continue,
+                Err(error) if error.kind() == io::ErrorKind::TimedOut && may_wait_longer() => continue,
                 Err(error) => {
                     return Err(WorkerError::Unavailable(format!(
                         "Cannot start a worker process for schemas: {error}"
@@ -128,7 +128,7 @@ impl Pool {
                 _ if has_values => return Ok(()),
                 // Earlier jobs may have held the memory, and the signal may have come while the worker was idle.
                 Failure::OutOfMemory | Failure::Killed if is_reused => {}
-                Failure::Starved if is_patient() => {}
+                Failure::Starved if may_wait_longer() => {}
                 Failure::Preempted => {
                     drop(lease);
                     lease = self.lease(true, deadline)?;

@@ -272,6 +272,8 @@ def check_measure():
             tune.send_signal(signal.SIGINT)
             assert tune.wait(TIMEOUT) == 130, tune.stderr.read()
         assert not os.listdir(scratch) and execute("pgrep", "-f", scratch, check=False).returncode == 1
+        refused = execute(*command, "--html", "/proc/page.html", check=False).stderr
+        assert "choose another --html" in refused and "Measuring" not in refused, refused
         Path(scratch, "@lock").touch()
         assert "is a broker's directory" in execute(*command, check=False).stderr
 

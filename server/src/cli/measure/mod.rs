@@ -107,10 +107,8 @@ impl MeasureArgs {
     }
 
     fn check(&self) -> Result<(), String> {
-        if !std::path::absolute(&self.html).is_ok_and(|path| !path.is_dir() && path.parent().is_some_and(Path::is_dir))
-        {
-            return Err(format!("--html {} is not a file in an existing directory", self.html.display()));
-        }
+        check_writable(&self.html)
+            .map_err(|error| format!("Cannot write {}: {error}; choose another --html", self.html.display()))?;
         match self.loadgen_flags.iter().find(|word| RESERVED_FLAGS.iter().any(|flag| word.starts_with(flag))) {
             Some(word) => {
                 Err(format!("--measure sets {word} of loadgen itself; see corelog tune --help for its own flags"))
@@ -118,6 +116,18 @@ impl MeasureArgs {
             None => Ok(()),
         }
     }
+}
+
+/// Finds out whether `file` can be written, and leaves it as it was.
+fn check_writable(file: &Path) -> std::io::Result<()> {
+    if file.symlink_metadata().is_err() {
+        File::create_new(file)?;
+        fs::remove_file(file)?;
+    } else if file.is_file() || file.is_dir() {
+        // Opening a pipe would end its reader's input.
+        File::options().append(true).open(file)?;
+    }
+    Ok(())
 }
 
 /// A new directory, which is deleted when this is dropped.
@@ -220,7 +230,7 @@ impl Bench<'_> {
         let log = self.scratch.0.join(log_name);
         self.interrupt.bind_child(command);
         let child = File::create(&log)
-            .and_then(|file| command.env_clear().stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn());
+            .and_then(|file| command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file).spawn());
         let child = child.map_err(|error| format!("Cannot run {}: {error}", command.get_program().display()))?;
         Ok(Process { child, log })
     }
@@ -241,7 +251,7 @@ impl Bench<'_> {
             bootstrap_servers: String,
         }
         let mut command = Command::new(&self.corelog);
-        command.args(flags.words()).arg("--ready-file").arg(ready_file);
+        command.env_clear().args(flags.words()).arg("--ready-file").arg(ready_file);
         let mut broker = self.spawn(&mut command, "broker.log")?;
         let deadline = now() + START_TIMEOUT;
         while now() < deadline && broker.child.try_wait().is_ok_and(|status| status.is_none()) {
@@ -269,6 +279,7 @@ impl Bench<'_> {
         })?;
         let (_broker, address) = self.start_broker(plan, &flags, &file.with_extension("ready"))?;
         let mut command = Command::new(&self.loadgen);
+        command.env_clear().envs(std::env::vars_os().filter(|(name, _)| name == "LOADGEN_PASSWORD"));
         command.args(self.args.loadgen_words(&self.plans)).args(["-b", &address, "--json"]).arg(file);
         let mut loadgen = self.spawn(&mut command, "loadgen.log")?;
         while loadgen.child.try_wait().is_ok_and(|status| status.is_none()) {
@@ -360,7 +371,7 @@ pub(super) fn run(args: &MeasureArgs, host: &Host, settings: &Settings) -> Outco
     }
     note(&format!("loadgen runs the workload {} on {}.", args.workload, Cpus(&plans.load_cpus)));
     note(&format!("Temporary files go to {}.", bench.scratch.0.display()));
-    let mut warnings = plans.warnings();
+    let mut warnings = plans.warnings(&cpus::topology(host));
     if !ignored.words().is_empty() {
         warnings.push(format!("the brokers do not get {ignored}; put such flags into each --plan"));
     }

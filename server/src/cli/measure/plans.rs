@@ -28,6 +28,8 @@ const COMMON_FLAGS: [&str; 9] = [
     "--zero-copy-send",
     "--set",
 ];
+/// A name labels a row of a table.
+const MAX_NAME_CHARS: usize = 60;
 const FREE_PORT: &str = "127.0.0.1:0";
 
 #[derive(Parser)]
@@ -216,17 +218,19 @@ impl Plans {
         Ok(Plans { all, load_cpus })
     }
 
-    /// Returns a warning for each plan that serves clients on a CPU of loadgen.
-    pub(super) fn warnings(&self) -> Vec<String> {
+    /// Returns a warning for each plan that serves clients on a CPU of loadgen, or on its SMT sibling.
+    pub(super) fn warnings(&self, topology: &Topology) -> Vec<String> {
         let warning = |plan: &Plan| {
-            let shared = Vec::from_iter(self.load_cpus.iter().copied().filter(|cpu| plan.cores.serving.contains(cpu)));
-            (!shared.is_empty()).then(|| {
-                format!(
-                    "\"{}\" shares {} with loadgen, which slows both; leave some CPUs out of all plans",
-                    plan.name,
-                    Cpus(&shared)
-                )
-            })
+            let cores = BTreeSet::from_iter(plan.cores.serving.iter().map(|cpu| topology.permitted.get(cpu)));
+            let near = self.load_cpus.iter().copied().filter(|cpu| cores.contains(&topology.permitted.get(cpu)));
+            let (same, siblings): (Vec<usize>, Vec<usize>) = near.partition(|cpu| plan.cores.serving.contains(cpu));
+            let (shared, spare) = match (same.is_empty(), siblings.is_empty()) {
+                (false, _) => (Cpus(&same).to_string(), "some CPUs"),
+                (true, false) => (format!("the physical cores of {}", Cpus(&siblings)), "whole cores (see lscpu -e)"),
+                (true, true) => return None,
+            };
+            let name = &plan.name;
+            Some(format!("\"{name}\" shares {shared} with loadgen, which slows both; leave {spare} out of all plans"))
         };
         self.all.iter().filter_map(warning).collect()
     }
@@ -252,6 +256,9 @@ fn name_plans(given: &[String]) -> Result<Vec<(String, Flags)>, String> {
             return Err(format!(
                 "--plan is '{text}'; expected broker flags, as in '--cores 1-3' or 'small: --cores 1-3'"
             ));
+        }
+        if name.chars().count() > MAX_NAME_CHARS {
+            return Err(format!("The name of plan {} is too long; use at most {MAX_NAME_CHARS} characters", index + 1));
         }
         if plans.iter().any(|(known, _)| *known == name) {
             return Err(format!("Two plans are named \"{name}\"; give each --plan its own name"));
@@ -313,5 +320,19 @@ mod tests {
         );
         assert_eq!(names(&["--spin-us 50"]).unwrap(), "defaults, plan 1");
         assert!(names(&["a:", "a: --shards 2"]).is_none() && names(&["0-3"]).is_none());
+        assert!(name_plans(&[format!("{}:", "n".repeat(70_000))]).is_err());
+    }
+
+    #[test]
+    fn loadgen_on_the_sibling_of_a_shard_gets_a_warning() {
+        let topology = Topology { inherited: Vec::new(), permitted: (0..8).map(|cpu| (cpu, cpu % 4)).collect() };
+        let warnings = |load_cpus: Vec<usize>| {
+            let cores = CorePlan { serving: vec![0, 1], network_cores: 0, metadata: 2 };
+            let plan = Plan { name: "a".into(), flags: Flags::default(), whole_machine_flags: None, cores };
+            Plans { all: vec![plan], load_cpus }.warnings(&topology).concat()
+        };
+        assert_eq!(warnings(vec![3, 7]), "");
+        assert!(warnings(vec![4, 5, 7]).contains("shares the physical cores of CPUs 4-5 with"));
+        assert!(warnings(vec![1, 4]).contains("shares CPU 1 with"));
     }
 }

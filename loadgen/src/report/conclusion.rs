@@ -199,12 +199,17 @@ impl Advice {
             let change = percent((ratio.estimate - 1.0).abs());
             reason += &format!(" \"{}\" was {change} {side}, which is {noise} the noise.", all[1].label);
         }
-        if !tied.is_empty() {
-            reason += " More --rounds or a longer --duration can resolve smaller differences.";
-        }
         let limit = all[0].shown().limit();
         if ![Resource::OfferedRate, Resource::Unknown].contains(&limit.resource) {
             reason += &format!(" The limit of \"{best}\" was {}.", limit.resource.name());
+        }
+        let offered = all[0].shown().run().measured.offered_records_per_s;
+        if let Some(rate) = offered.filter(|_| metric.is_rate && !comparison.has_sweeps()) {
+            reason += &format!(" Some rounds fell behind {} records/s; lower --rate to compare the p99.", count(rate));
+        } else if limit.resource == Resource::Loadgen {
+            reason += " That can hide differences between the plans; give it more idle CPUs with --loadgen-cores.";
+        } else if !tied.is_empty() {
+            reason += " More --rounds or a longer --duration can resolve smaller differences.";
         }
         if tied.len() == all.len() - 1 {
             let flags = flags_to_copy("No reason to change from the first plan", &session.plans[0]);

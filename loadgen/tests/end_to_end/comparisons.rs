@@ -122,4 +122,17 @@ fn a_plan_is_recommended_only_for_a_real_lead() {
     assert!(results.lab.read("page").contains("shard + metadata"));
     let close = rank(101.0);
     assert!(close.contains("The plans are not distinguishable") && close.contains("first plan: --a"), "{close}");
+    // More rounds cannot resolve a tie that the load has caused.
+    let tie_with = |change: fn(&mut Value)| {
+        let mut result = results.rounds(0, 100.0);
+        result["rounds"].as_array_mut().unwrap().iter_mut().for_each(change);
+        results.output("rank session --html page", &result, &result)
+    };
+    let limited = tie_with(|round| round["limit"]["resource"] = json!("loadgen"));
+    assert!(limited.contains("--loadgen-cores") && !limited.contains("More --rounds"), "{limited}");
+    let behind = tie_with(|round| {
+        round["offered_records_per_s"] = json!(500.0);
+        round["overloaded"] = json!(true);
+    });
+    assert!(behind.contains("fell behind 500 records/s") && !behind.contains("More --rounds"), "{behind}");
 }

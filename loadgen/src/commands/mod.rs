@@ -11,7 +11,8 @@ use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, ensure};
-use engine_client::{Broker, Cluster, metadata};
+use engine_client::error::{is_retriable, within};
+use engine_client::{Broker, Client, Cluster, metadata};
 use engine_runtime::io::linux::wall_clock_ms;
 use wire::record::Codec;
 
@@ -65,10 +66,23 @@ fn connect(args: &ConnectionArgs) -> Result<Connected> {
     let bootstrap = target.bootstrap.iter().map(|address| Broker::parse(address)).collect::<Result<_>>()?;
     let security = args.security.load(target.credentials)?.into();
     let cluster = Cluster::new(bootstrap, security, Duration::from_secs_f64(args.timeout));
+    let servers = target.bootstrap.len();
     let brokers =
-        with_client(&cluster, async |client| load::interruptible(client, metadata::discover(client)).await)?.len();
+        with_client(&cluster, async move |client| load::interruptible(client, discover(client, servers)).await)?.len();
     let context = target.context.map(|name| format!(" (context {name})")).unwrap_or_default();
     Ok(Connected { survey: survey(&cluster)?, cluster, brokers, name: target.bootstrap.join(",") + &context })
+}
+
+/// Returns the brokers. A silent bootstrap server gets the whole timeout only after the others have had their turn.
+async fn discover(client: &Client, servers: usize) -> Result<Vec<Broker>> {
+    const FIRST_TIMEOUT: Duration = Duration::from_secs(3);
+    for _ in 1..servers {
+        let result = within(&client.io, FIRST_TIMEOUT, metadata::fetch(client, &[])).await;
+        if !result.as_ref().is_err_and(is_retriable) {
+            break;
+        }
+    }
+    metadata::discover(client).await
 }
 
 fn survey(cluster: &Cluster) -> Result<Survey> {

@@ -14,7 +14,7 @@ use wire::protocol::messages::{
     api_versions::*, create_topics::*, delete_topics::*, describe_log_dirs::*, fetch::*, init_producer_id::*,
     list_offsets::*, metadata::*, produce::*, sasl_authenticate::*, sasl_handshake::*,
 };
-use wire::protocol::{ApiKey, Decoder, ErrorCode, Request, RequestHeader, response_frame};
+use wire::protocol::{ApiKey, Decoder, ErrorCode, Request, RequestHeader, Uuid, response_frame};
 use wire::record::{BatchBuilder, BatchView, Records};
 
 /// Later versions of Produce and Fetch identify topics by id.
@@ -59,6 +59,8 @@ pub(crate) struct State {
     pub(crate) other_host: Option<&'static str>,
     /// Batches are rejected once a topic has this many records.
     pub(crate) max_records: Option<i64>,
+    /// The id of every topic.
+    pub(crate) topic_id: Uuid,
     /// The ports that close every connection.
     pub(crate) closed_ports: Vec<u16>,
 }
@@ -152,8 +154,10 @@ impl Broker {
     fn metadata<'a>(&self, request: MetadataRequest<'a>) -> Option<MetadataResponse<'a>> {
         let port = self.state().advertised_port.unwrap_or(self.port).into();
         let broker = MetadataResponseBroker { host: "127.0.0.1".into(), port, ..Default::default() };
+        let topic_id = self.state().topic_id;
         let topics = request.topics?.into_iter().map(|topic| MetadataResponseTopic {
             name: topic.name,
+            topic_id,
             partitions: vec![Default::default()],
             ..Default::default()
         });

@@ -194,6 +194,30 @@ fn a_run_follows_a_cluster_whose_addresses_all_change() {
 }
 
 #[test]
+fn records_do_not_follow_an_address_to_another_clusters_topic() {
+    let lab = Lab::new(State::default());
+    lab.broker.move_to_new_port();
+    let mut child = lab.command(&format!("{RUN} -r 100 -d 20s --timeout 2s -q")).stdout(Stdio::null()).spawn().unwrap();
+    while lab.broker.state().topics.values().all(|log| log.received == 0) && child.try_wait().unwrap().is_none() {
+        std::thread::sleep(Duration::from_millis(5));
+    }
+    lab.broker.state().topic_id = wire::protocol::Uuid([1; 16]);
+    lab.broker.move_to_new_port();
+    assert_eq!(child.wait().unwrap().code(), Some(1));
+    assert_failure(&lab.result(), "no leader accepted records");
+}
+
+#[test]
+fn a_silent_bootstrap_server_does_not_take_the_whole_timeout() {
+    let lab = Lab::new(State::default());
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let servers = format!("{},localhost:{}", silent.local_addr().unwrap(), lab.broker.port);
+    let began_ms = linux::wall_clock_ms();
+    lab.output(&format!("{RUN} {THOUSAND} -b {servers} --timeout 5m"));
+    assert!(linux::wall_clock_ms() - began_ms < 300_000);
+}
+
+#[test]
 fn names_that_do_not_resolve_are_tolerated() {
     // The resolver rejects an empty label without asking a name server.
     let lab = Lab::new(State { other_host: Some("b..invalid"), ..State::default() });

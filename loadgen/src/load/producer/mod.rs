@@ -301,7 +301,10 @@ impl Producer {
             for link in self.links.clone().into_inner() {
                 link.check_address(self).await;
             }
-            if let Some(topic) = self.client.refresh(&self.job.topic.name).await {
+            // An address can pass to another cluster, whose topic of the same name must not get the records.
+            if let Some(topic) = self.client.refresh(&self.job.topic.name).await
+                && topic.id == self.job.topic.id
+            {
                 self.route(&topic);
             }
         }

@@ -5,6 +5,7 @@
 
 mod buffers;
 mod errors;
+mod responses;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -27,6 +28,7 @@ use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 
 use self::buffers::BufferPool;
+use self::responses::CheckingConnector;
 use crate::runtime;
 
 type Client = Arc<dyn object_store::ObjectStore>;
@@ -106,6 +108,7 @@ impl RemoteConfig {
         let mut builder = AmazonS3Builder::from_env()
             .with_bucket_name(bucket)
             .with_retry(no_retries())
+            .with_http_connector(CheckingConnector)
             .with_checksum_algorithm(Checksum::SHA256)
             .with_disable_bulk_delete(true);
         if let Some(endpoint) = &self.endpoint {
@@ -126,6 +129,7 @@ impl RemoteConfig {
         if let Some(url) = &endpoint {
             builder = builder.with_endpoint(url.trim_end_matches('/').to_owned());
         }
+        builder = builder.with_http_connector(CheckingConnector);
         Ok(builder.with_use_azure_cli(false).with_retry(no_retries()).with_client_options(self.options(endpoint)?))
     }
 
@@ -140,6 +144,7 @@ impl RemoteConfig {
         if let Some(url) = &endpoint {
             builder = builder.with_base_url(url.trim_end_matches('/'));
         }
+        builder = builder.with_http_connector(CheckingConnector);
         Ok(builder.with_disable_bulk_delete(true).with_retry(no_retries()).with_client_options(self.options(endpoint)?))
     }
 
@@ -285,8 +290,12 @@ impl Backend {
     ) -> object_store::Result<Bytes> {
         let result = client.get_opts(name, GetOptions::new().with_range(Some(range))).await?;
         let GetResultPayload::Stream(mut chunks) = result.payload else { return result.bytes().await };
-        let mut buffer = self.buffers.take((result.range.end - result.range.start) as usize);
+        let length = (result.range.end - result.range.start) as usize;
+        let mut buffer = self.buffers.take(length);
         while let Some(chunk) = chunks.try_next().await? {
+            if buffer.bytes.len() + chunk.len() > length {
+                return Err(Error::Generic { store: "HTTP", source: Box::new(responses::too_long(length)) });
+            }
             buffer.bytes.extend_from_slice(&chunk);
         }
         Ok(Bytes::from_owner(buffer))

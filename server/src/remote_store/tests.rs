@@ -23,6 +23,16 @@ fn ask(
     request: StoreRequest,
     respond: impl Fn(&str) -> (u16, String) + Send + 'static,
 ) -> Result<StoreResponse, StoreError> {
+    ask_with_headers(service, request, "", respond)
+}
+
+/// Each line of `headers` must end in CR LF.
+fn ask_with_headers(
+    service: Service,
+    request: StoreRequest,
+    headers: &'static str,
+    respond: impl Fn(&str) -> (u16, String) + Send + 'static,
+) -> Result<StoreResponse, StoreError> {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     std::thread::spawn(move || {
@@ -34,7 +44,7 @@ fn ask(
             let (status, body) = respond(&head[0]);
             let length = body.len();
             let response =
-                format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}");
+                format!("HTTP/1.1 {status} X\r\n{headers}connection: close\r\ncontent-length: {length}\r\n\r\n{body}");
             stream.get_mut().write_all(response.as_bytes()).unwrap();
         }
     });
@@ -154,6 +164,32 @@ fn a_failure_is_not_retried_and_shows_no_token() {
             assert!(error.kind == kind && !error.message.contains(SECRET), "{service:?} {request:?}: {error:?}");
             assert_eq!(count.load(Ordering::Relaxed), 1);
         }
+    }
+}
+
+#[test]
+fn an_overlong_response_is_an_error() {
+    let headers = "content-range: bytes 0-0/9\r\netag: x\r\nlast-modified: Thu, 01 Jan 2026 00:00:00 GMT\r\n";
+    for service in SERVICES {
+        let listed = ask(service, list(""), |_| (200, " ".repeat(responses::MAX_BODY_BYTES + 1)));
+        let read = ask_with_headers(service, get(), headers, |_| (206, "xx".to_owned()));
+        for error in [listed.unwrap_err(), read.unwrap_err()] {
+            assert!(error.message.contains("is longer than"), "{service:?}: {error:?}");
+        }
+    }
+}
+
+#[test]
+fn the_response_to_a_batch_must_answer_its_deletion() {
+    let delete = |id: usize, status: u16| {
+        let body = format!("--b\r\nContent-ID: {id}\r\n\r\nHTTP/1.1 {status} X\r\n\r\n\r\n--b--");
+        let headers = "content-type: multipart/mixed; boundary=b\r\n";
+        let request = StoreRequest::Delete { name: "d/x".into() };
+        ask_with_headers(Service::Azure, request, headers, move |_| (202, body.clone()))
+    };
+    delete(0, 202).unwrap();
+    for status in [202, 404] {
+        assert!(delete(1, status).unwrap_err().message.contains("not requested"));
     }
 }
 

@@ -15,7 +15,7 @@ use super::output::note;
 use crate::admin::AdminClient;
 use crate::admin::clock::now;
 use crate::admin::decoding::{RecordDecoder, Reserve};
-use crate::admin::records::Record;
+use crate::admin::records::{Record, RecordFilter};
 use crate::registry::client::{RegistryClient, RegistryFlags};
 use crate::registry::decoder::{
     Decoder, LookupError, Part, SchemaCache, SchemaSource, fetch_latest_id, fetch_schema, fetch_version,
@@ -89,7 +89,7 @@ struct CommandSchemas {
     /// Empty until the first use, because most topics have no schemas.
     registry: OnceLock<RegistryClient>,
     workers: Workers,
-    /// True if the user has asked for decoding.
+    /// True if the user has asked for decoding, or if a member of a group filters on the decoded forms.
     is_required: bool,
 }
 
@@ -116,7 +116,7 @@ impl SchemaSource for CommandSchemas {
         false
     }
 
-    /// A member of a group would otherwise commit records that it has printed as bytes.
+    /// A member of a group would otherwise commit records that it has printed as bytes, or could not match.
     fn must_be_available(&self) -> bool {
         self.is_required
     }
@@ -138,9 +138,10 @@ impl DecodeArgs {
         &self,
         client: &ClientArgs,
         admin: &AdminClient,
-        reads_fields: bool,
+        filter: &RecordFilter,
+        commits: bool,
     ) -> Result<Option<Arc<dyn RecordDecoder>>, String> {
-        let is_needed = self.prints_decoded() || reads_fields && !self.raw;
+        let is_needed = self.prints_decoded() || !filter.fields.is_empty() && !self.raw;
         if !is_needed {
             return Ok(None);
         }
@@ -150,7 +151,7 @@ impl DecodeArgs {
             admin: admin.clone(),
             registry: OnceLock::new(),
             workers: Workers::new(None),
-            is_required: self.decode,
+            is_required: self.decode || commits && filter.reads_content(),
         };
         if self.decode {
             schemas.registry()?;

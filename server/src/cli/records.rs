@@ -276,20 +276,21 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
         return Err(Failure::usage("Pass either --json or --template"));
     }
     let admin = client.connect()?.with_failover();
-    let decoder = args.schemas.decoder(client, &admin, !args.fields.is_empty())?;
+    let filter = RecordFilter {
+        key: args.key.map(String::into_bytes),
+        pattern: args.grep.map(|text| pattern(&text, args.ignore_case)).transpose()?,
+        scope: args.scope,
+        fields: args.fields,
+        headers: args.headers,
+    };
+    let decoder = args.schemas.decoder(client, &admin, &filter, args.group.is_some())?;
     let poll_bytes = if decoder.is_some() { DECODING_POLL_BYTES } else { POLL_BYTES };
     let options = ReadOptions {
         partitions: args.partitions,
         from: args.from,
         until: (!args.follow && args.group.is_none()).then_some(args.until),
         is_read_committed: !args.uncommitted,
-        filter: RecordFilter {
-            key: args.key.map(String::into_bytes),
-            pattern: args.grep.map(|text| pattern(&text, args.ignore_case)).transpose()?,
-            scope: args.scope,
-            fields: args.fields,
-            headers: args.headers,
-        },
+        filter,
         decoder,
     };
     let is_json = client.json || args.format == Format::Json;

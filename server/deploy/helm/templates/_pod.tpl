@@ -123,7 +123,8 @@ spec:
       livenessProbe:
         httpGet: {scheme: {{ $scheme }}, port: http, path: /live}
         periodSeconds: 10
-        timeoutSeconds: 5
+        # A probe can wait 10 s behind the registry's clients, above all while the other nodes are down.
+        timeoutSeconds: 15
         failureThreshold: 3
       readinessProbe:
         {{- if (.Values.safety).allowDegraded }}

@@ -632,6 +632,18 @@ def check_chart():
     assert pod_template({}) == pod_template({"nodes": 4}) != pod_template({"config": {"num.partitions": 2}})
     passed("a change of the configuration restarts the pods, and a further broker does not")
 
+    inject = "sidecar.istio.io/inject"
+    [job] = render("corelog", {"podAnnotations": {"linkerd.io/inject": "enabled"}, "podLabels": {inject: "true"},
+                               "preflight": {"podLabels": {inject: "false"}}})["Job"]
+    assert "annotations" not in job["spec"]["template"]["metadata"]
+    assert job["spec"]["template"]["metadata"]["labels"][inject] == "false"
+    passed("the hook can run without the sidecars of the nodes")
+
+    shutil.copytree(CHART, WORK / "parent/charts/corelog", symlinks=True)
+    (WORK / "parent/Chart.yaml").write_text("{apiVersion: v2, name: parent, version: 1.0.0}")
+    assert '"panels"' in run("helm", "template", WORK / "parent", "--set=corelog.metrics.dashboard.enabled=true")
+    passed("a copy of the chart's folder works as a subchart")
+
     digest = "sha256:" + "0" * 64
     pod = pod_template({"image": {"digest": digest}, "metrics": {"secretName": "token"},
                         "tls": {"secretName": "issued", "certificateKey": "all.pem", "caKey": "ca.crt"}})["spec"]

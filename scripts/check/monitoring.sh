@@ -6,6 +6,10 @@
 #   CLUSTER_PORT  first of 100 ports (24700)
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
+# A symbolic link would break every copy of the chart.
+for file in alerts.yml dashboard.json; do
+  cmp "$ROOT"/server/deploy/{,helm/}monitoring/$file || { echo "copy $file to server/deploy/helm/monitoring"; exit 1; }
+done
 source "$ROOT/scripts/lib/python-client.sh"
 source "$ROOT/scripts/lib/prometheus.sh"
 source "$ROOT/scripts/lib/binaries.sh"

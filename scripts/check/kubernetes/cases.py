@@ -247,6 +247,12 @@ def scaling(release):
     assert release.processes(0, 1, 2) == before
     passed("a further broker with an external address restarts no other")
 
+    release.upgrade(with_nodes(3) | {"safety": {"allowRemoval": True}})
+    release.expect_refusal(new_setting(), "corelog-3 does not exist", "decommission 3")
+    release.upgrade(with_nodes(4) | {"safety": {"allowRemoval": False}})
+    release.await_rollout()
+    passed("no pod restarts while a node that was not decommissioned has no pod")
+
     release.corelog("topic create one --partitions 4 --replicas 1")
     with release.writing():
         release.expect_refusal(new_setting(), "(one)", "safety.allowUnreplicated")

@@ -30,6 +30,12 @@ safety:
   # Omit the hook and its Role. Nothing then checks a scale-down, or the first restart of a rollout.
   skipPreflight: false
 
+# The pod of that hook. It inherits podLabels, but not podAnnotations. An injected sidecar that never exits fails every
+# upgrade, so use a native sidecar or turn the injection off, as with the label sidecar.istio.io/inject: "false".
+preflight:
+  podLabels: {}
+  podAnnotations: {}
+
 rack:
   # The label of the worker nodes that gives each broker its rack, usually topology.kubernetes.io/zone. The chart then
   # creates a ClusterRole that can read worker nodes.

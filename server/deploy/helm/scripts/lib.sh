@@ -15,11 +15,12 @@ request() {
   body=${body%$'\n'}
 }
 
-# ask_kubernetes PATH: reads an object, for `field`.
+# ask_kubernetes PATH: reads an object, for `field`. Retries, because network policies admit a new pod with a delay.
 ask_kubernetes() {
   local host=$KUBERNETES_SERVICE_HOST
   [[ $host != *:* ]] || host=[$host]
-  request --max-time 30 --cacert $ACCOUNT_DIR/ca.crt --header @<(echo "Authorization: Bearer $(<$ACCOUNT_DIR/token)") \
+  request --max-time 20 --retry 3 --retry-connrefused --cacert $ACCOUNT_DIR/ca.crt \
+    --header @<(echo "Authorization: Bearer $(<$ACCOUNT_DIR/token)") \
     "https://$host:$KUBERNETES_SERVICE_PORT$1?pretty=true"
 }
 
@@ -71,6 +72,7 @@ await_in_sync() {
     else
       if is_degraded "$NAME-$id"; then override=allowDegraded; fi
       ask "$NAME-$id" '/ready?in-sync=1' || true
+      [ "$status" != 000 ] || body+="; if the pod runs, check that no network policy blocks port 9644"
       echo "$NAME-$id is not in sync ($body). Repair that pod, or set updateStrategy=OnDelete and replace the pods" \
         "yourself. To continue at the risk of an outage, set safety.$override=true."
       return 1

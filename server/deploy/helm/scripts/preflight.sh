@@ -21,6 +21,22 @@ ask_cluster() {
   return 1
 }
 
+check_spare_replicas() {
+  local override="To accept an interruption, set safety.allowUnreplicated=true."
+  ask_cluster restart || case $status in
+    404) return 0 ;;
+    409) refuse "the pods would restart, and $body. Add replicas with 'corelog topic alter TOPIC --replicas N'." \
+      "$override" ;;
+    *) refuse "the pods would restart, and $body. The running nodes must match the CA and the metrics token in the" \
+      "secrets. $override" ;;
+  esac
+  # After `kubectl scale` or allowRemoval, all pods can be in sync while partitions lack the replica of a removed pod.
+  local next=$((NODES > installed_nodes ? NODES : installed_nodes))
+  ask_cluster "remove=$next" ||
+    refuse "the pods would restart while $NAME-$next does not exist, but $body. Raise nodes, or run" \
+      "'corelog node decommission $next'. $override"
+}
+
 ask_kubernetes "/apis/apps/v1/namespaces/$NAMESPACE/statefulsets/$NAME"
 # Argo CD also runs this hook before the installation.
 if [ "$status" = 404 ]; then exit; fi
@@ -55,8 +71,6 @@ if $restarts_pods && ! $ALLOW_UNHEALTHY; then
   first=$(((NODES < installed_nodes ? NODES : installed_nodes) - 1))
   reason=$(await_in_sync $first) || refuse "$NAME-$first would restart while $reason"
   # A rollout that is under way has been accepted, and must remain reversible.
-  $ALLOW_UNREPLICATED || $is_under_way || ask_cluster restart || [ "$status" = 404 ] ||
-    refuse "the pods would restart, and $body. Add replicas with 'corelog topic alter TOPIC --replicas N'. To accept" \
-      "the interruption, set safety.allowUnreplicated=true."
+  $ALLOW_UNREPLICATED || $is_under_way || check_spare_replicas
 fi
 echo "The change is accepted."

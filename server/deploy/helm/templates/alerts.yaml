@@ -1,6 +1,6 @@
 {{- if (.Values.metrics.alerts).enabled }}
 {{- $name := include "corelog.name" . }}
-{{- $rules := .Files.Get "monitoring/alerts.yml" | required "the chart has no monitoring/alerts.yml" | fromYaml }}
+{{- $rules := .Files.Get "monitoring/alerts.yml" | fromYaml }}
 {{- /* Each selector gets the job of this release's PodMonitor, so that two releases do not alert for each other. */}}
 {{- $job := printf "job=\"%s/%s\"" .Release.Namespace $name }}
 {{- range $rules.groups }}

@@ -9,5 +9,5 @@ metadata:
     {{- .Values.metrics.dashboard.labels | default (dict "grafana_dashboard" "1") | toYaml | nindent 4 }}
 data:
   corelog.json: |
-    {{- .Files.Get "monitoring/dashboard.json" | required "the chart has no monitoring/dashboard.json" | nindent 4 }}
+    {{- .Files.Get "monitoring/dashboard.json" | nindent 4 }}
 {{- end }}

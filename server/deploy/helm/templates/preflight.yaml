@@ -43,8 +43,10 @@ spec:
         # The services and the disruption budget must not select this pod.
         app.kubernetes.io/name: corelog-preflight
         app.kubernetes.io/instance: {{ quote $name }}
-        {{- with .Values.podLabels }}{{ toYaml . | nindent 8 }}{{ end }}
-      {{- with .Values.podAnnotations }}
+        {{- with merge dict ((.Values.preflight).podLabels | default dict) (.Values.podLabels | default dict) }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
+      {{- with (.Values.preflight).podAnnotations }}
       annotations: {{- toYaml . | nindent 8 }}
       {{- end }}
     spec:

@@ -149,7 +149,7 @@ pub(super) fn warnings(run: &RunResult) -> Vec<String> {
     }
     if measured.loadgen_saturated {
         warnings.push("loadgen was short of CPU, so the cluster may be faster; see --cores".into());
-    } else if delay > NEGLIGIBLE_DELAY_MS && Some(delay * 2.0) > measured.latency.p99_ms {
+    } else if delay > NEGLIGIBLE_DELAY_MS && measured.latency.p99_ms.is_some_and(|p99| delay * 2.0 > p99) {
         warnings.push("loadgen's own delay is over half of the p99 latency; see --cores".into());
     }
     warnings

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use wire::protocol::messages::{
-    api_versions::*, create_topics::*, delete_topics::*, describe_log_dirs::*, fetch::*, init_producer_id::*,
-    list_offsets::*, metadata::*, produce::*, sasl_authenticate::*, sasl_handshake::*,
+    api_versions::*, create_topics::*, delete_topics::*, describe_log_dirs::*, fetch::*, find_coordinator::*,
+    init_producer_id::*, list_offsets::*, metadata::*, produce::*, sasl_authenticate::*, sasl_handshake::*,
 };
 use wire::protocol::{ApiKey, Decoder, ErrorCode, Request, RequestHeader, Uuid, response_frame};
 use wire::record::{BatchBuilder, BatchView, Records};
@@ -132,6 +132,11 @@ impl Broker {
             ApiKey::InitProducerId => handle(frame, |_: InitProducerIdRequest<'_>| {
                 Some(InitProducerIdResponse { producer_id: 1, ..Default::default() })
             }),
+            ApiKey::FindCoordinator => handle(frame, |_: FindCoordinatorRequest<'_>| {
+                Some(FindCoordinatorResponse { host: "127.0.0.1".into(), port: self.port.into(), ..Default::default() })
+            }),
+            // No transaction ever begins.
+            ApiKey::AddPartitionsToTxn => None,
             ApiKey::CreateTopics => handle(frame, |request: CreateTopicsRequest<'_>| {
                 self.state().topics.insert(request.topics[0].name.to_string(), Log::default());
                 let error = if self.state().topics_exist { ErrorCode::TopicAlreadyExists } else { ErrorCode::None };

@@ -142,8 +142,8 @@ struct Producer {
     links: RefCell<Vec<Rc<Link>>>,
     /// Notified when every batch that was sent has been acknowledged.
     settled: Notify,
-    /// The start of the commit of a transaction, until the next transaction has begun.
-    committing_since: Cell<Option<Instant>>,
+    /// The start of the run or of a commit, until the next transaction has begun.
+    paused_since: Cell<Option<Instant>>,
     /// The first permanent error of a link.
     error: RefCell<Option<anyhow::Error>>,
 }
@@ -176,7 +176,7 @@ pub(super) async fn run(client: Rc<Client>, shared: &Arc<Shared>, index: usize) 
         queues: Queues::new(job, writer, settings.max_arrivals(index, shared.plan.producers.len()), random).into(),
         links: RefCell::default(),
         settled: Notify::default(),
-        committing_since: Cell::default(),
+        paused_since: Cell::default(),
         error: RefCell::default(),
     });
     shared.initializing_producers.count_down();
@@ -218,9 +218,10 @@ impl Producer {
             }
             return Ok(());
         };
+        self.paused_since.set(Some(io.now()));
         while !is_finished() {
             transactions.begin(&self.job.topic.name, &self.job.partitions).await?;
-            self.committing_since.set(None);
+            self.paused_since.set(None);
             self.queues.borrow_mut().resume();
             let commit_at = io.now() + interval;
             while io.now() < commit_at && !is_finished() {
@@ -228,7 +229,7 @@ impl Producer {
             }
             self.queues.borrow_mut().pause();
             self.settled.wait_until(|| self.queues.borrow().is_settled().then_some(())).await;
-            self.committing_since.set(Some(io.now()));
+            self.paused_since.set(Some(io.now()));
             transactions.commit().await?;
             self.shared.transactions.fetch_add(1, Relaxed);
         }
@@ -320,7 +321,7 @@ impl Producer {
         if let Some(outage) = queues.oldest_outage().filter(|outage| now.since(outage.since) >= MIN_STALL) {
             self.shared.add_gap(outage.since, now, &outage.cause);
         }
-        if let Some(since) = self.committing_since.get().filter(|since| now.since(*since) >= MIN_STALL) {
+        if let Some(since) = self.paused_since.get().filter(|since| now.since(*since) >= MIN_STALL) {
             self.shared.add_gap(since, now, "waiting for the transaction coordinator");
         }
     }

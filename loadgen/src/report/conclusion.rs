@@ -220,6 +220,14 @@ impl Advice {
             Some(_) if tied.is_empty() => format!("\"{best}\" has {goal}"),
             Some(_) => format!("\"{best}\" ties with {} for {goal}", tied.join(" and ")),
         };
+        // One disturbance can fail a round of the best plan.
+        let has_passed_once = |series: &Series| series.rounds.iter().any(|round| round.failure().is_none());
+        if let Some(Series { label, .. }) = all.iter().find(|it| it.obstacle().is_some() && has_passed_once(it)) {
+            reason += &format!(" \"{label}\" failed only some rounds, and may be better; see why, and measure again.");
+            if second.is_none() {
+                return Advice { headline, reason, flags: Vec::new() };
+            }
+        }
         Advice { headline, reason, flags: flags_to_copy("Start the broker with", session.plan(best)) }
     }
 }

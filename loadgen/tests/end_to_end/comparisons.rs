@@ -122,6 +122,10 @@ fn a_plan_is_recommended_only_for_a_real_lead() {
     assert!(results.lab.read("page").contains("shard + metadata"));
     let close = rank(101.0);
     assert!(close.contains("The plans are not distinguishable") && close.contains("first plan: --a"), "{close}");
+    let mut faster = results.rounds(5, 150.0);
+    faster["rounds"][0]["failures"] = json!({"count": 1, "first": ["nothing was measured"]});
+    let disturbed = results.output("rank session --html page", &results.rounds(0, 100.0), &faster);
+    assert!(disturbed.contains("\"b\" failed only some") && !disturbed.contains("Start the broker"), "{disturbed}");
     // More rounds cannot resolve a tie that the load has caused.
     let tie_with = |change: fn(&mut Value)| {
         let mut result = results.rounds(0, 100.0);

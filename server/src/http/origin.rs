@@ -44,7 +44,7 @@ pub(super) fn is_rebound_scrape(request: &Parts, peer: &HttpPeer, console: &Cons
     peer.bound.is_loopback() && foreign_host(request, peer, console).is_some_and(|host| host.contains('.'))
 }
 
-/// Returns true if the request has the headers that a browser always sends, and that a foreign page cannot remove.
+/// Returns true if the request has the headers that a browser sends by default.
 pub(super) fn is_from_browser(request: &Parts) -> bool {
     request.headers.contains_key(ACCEPT_LANGUAGE)
         && header_text(&request.headers, USER_AGENT).is_some_and(|agent| agent.starts_with("Mozilla/"))

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
-use axum::http::header::{ACCEPT, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::header::{ACCEPT, CONTENT_TYPE, ORIGIN, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -121,8 +121,9 @@ impl RegistryApi {
 
     async fn serve(self: Arc<Self>, head: Parts, body: Body) -> Result<Encoded, Error> {
         let api = &self.api;
-        // Applications use service names that the node cannot know, and are not subject to DNS rebinding.
-        if is_from_browser(&head) {
+        // Applications use service names that the node cannot know, and are not subject to DNS rebinding. Some
+        // browsers let a page replace `User-Agent`, but all send `Origin` with a write.
+        if is_from_browser(&head) || head.headers.contains_key(ORIGIN) {
             api.check_host(&head).map_err(from_problem)?;
         }
         check_origin(&head).map_err(from_problem)?;

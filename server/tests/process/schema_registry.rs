@@ -180,6 +180,7 @@ fn the_own_port_is_independent_of_the_console_and_refuses_other_sites() {
     application.with_password("unknown", "ignored").post("/subjects/a/versions", body).expect(200);
     let browser = application.with_header("User-Agent", "Mozilla/5.0").with_header("Accept-Language", "en");
     browser.with_header("Sec-Fetch-Site", "same-origin").get("/subjects").expect(403);
+    application.with_header("Origin", "http://registry.example:8081").post("/subjects/a", json!({})).expect(403);
     own.get("/metrics").expect(404);
     assert_eq!(registry_of(&log).get("/registry/subjects").expect(200).json(), json!(["a"]));
 }

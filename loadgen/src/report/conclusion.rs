@@ -77,6 +77,7 @@ pub(super) fn method(comparison: &Comparison) -> String {
             samples().any(|it| it.ratio.is_some_and(|ratio| ratio.interval.is_some())),
             "With 95% confidence, all true ratios are within their intervals.",
         ),
+        (comparison.may_have_drifted(), "The intervals assume that the machine stayed the same between the results."),
         (
             comparison.series.len() > 1 && comparison.common_rate.is_none(),
             "Latency is not compared: that needs one offered rate with which all runs kept up.",
@@ -140,6 +141,8 @@ pub(super) fn details(comparison: &Comparison) -> Vec<Table> {
     add("records/s", |it| it.throughput.records_per_s);
     add("MB/s", |it| it.throughput.mb_per_s);
     if comparison.common_rate.is_some() {
+        add("produce p50, ms", |it| it.latency.p50_ms);
+        add("produce p99, ms", |it| it.latency.p99_ms);
         add("produce p99.9, ms", |it| it.latency.p99_9_ms);
         add("produce max, ms", |it| it.latency.max_ms);
         add("end-to-end p50, ms", |it| it.end_to_end.as_ref()?.p50_ms);
@@ -212,7 +215,7 @@ impl Advice {
             reason += " More --rounds or a longer --duration can resolve smaller differences.";
         }
         if tied.len() == all.len() - 1 {
-            let flags = flags_to_copy("No reason to change from the first plan", &session.plans[0]);
+            let flags = flags_to_copy("No plan is proven better than the first", &session.plans[0]);
             return Advice { headline: format!("The plans are not distinguishable for {goal}"), reason, flags };
         }
         let headline = match second {

@@ -148,7 +148,7 @@ pub(super) fn warnings(run: &RunResult) -> Vec<String> {
         return warnings;
     }
     if measured.loadgen_saturated {
-        warnings.push("loadgen was short of CPU, so the cluster may be faster; see --cores".into());
+        warnings.push("loadgen was short of CPU, so the cluster may be faster; give loadgen more CPUs".into());
     } else if delay > NEGLIGIBLE_DELAY_MS && measured.latency.p99_ms.is_some_and(|p99| delay * 2.0 > p99) {
         warnings.push("loadgen's own delay is over half of the p99 latency; see --cores".into());
     }

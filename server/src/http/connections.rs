@@ -133,7 +133,10 @@ impl Connections {
             true => GRACE,
             false => BUSY_GRACE,
         };
-        if !is_overdue {
+        if is_overdue {
+            // By phase, each new connection would replace the previous one, which may be a probe.
+            candidates.sort_by_key(|((_, since), ..)| *since);
+        } else {
             candidates.truncate(waiting);
         }
         let Some(index) = select_eviction_victim(candidates.iter().map(|(.., it)| it.address)) else { return false };
@@ -148,5 +151,24 @@ impl Connections {
         self.open.remove(number);
         victim.evicted.notify_one();
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_lite::future::block_on;
+
+    use super::*;
+
+    #[test]
+    fn an_overdue_queue_replaces_the_oldest_request_and_keeps_a_new_connection() {
+        let address = IpAddr::from([127, 0, 0, 1]);
+        let mut connections = Connections::new(2);
+        let (stalled, _slot) = block_on(connections.admit(address));
+        *stalled.phase() = (Phase::Working, now() - MAX_QUEUE_TIME);
+        let _probe = block_on(connections.admit(address));
+        connections.queue_since = now() - 2 * MAX_QUEUE_TIME;
+        assert!(connections.evict());
+        assert_eq!(Vec::from_iter(connections.open.into_keys()), [1]);
     }
 }

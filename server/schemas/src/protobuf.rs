@@ -45,16 +45,17 @@ impl ProtobufSchema {
         BASE64_STANDARD.encode(load::serialize(&self.file, &self.imports))
     }
 
-    /// The normalized identity, without the positions of the map entries.
-    pub(crate) fn unnumbered_identity(&self) -> Vec<u8> {
-        print::unnumbered_identity(&self.file, &self.imports).into_bytes()
+    /// The normalized identity, without the positions of the map entries. `None` if the numbering is unaffected.
+    pub(crate) fn unnumbered_identity(&self) -> Option<Vec<u8>> {
+        let is_affected = numbering::is_marked(&self.text) || numbering::depends_on_entries(&self.file);
+        is_affected.then(|| print::unnumbered_identity(&self.file, &self.imports).into_bytes())
     }
 
     /// Returns the numbering of this schema, which was parsed from `source`, and [`crate::Analysis::marked_texts`].
     ///
     /// The sender of a descriptor counts all map entries. The sender of a text counts its blocks, but with
     /// `normalize.schemas`, Java's serializer skips the blocks of entries.
-    pub(crate) fn numbering(&self, source: &Source) -> Result<(Numbering, Option<[String; 2]>), Error> {
+    pub(crate) fn into_numbering(self, source: &Source) -> Result<(Numbering, Option<[String; 2]>), Error> {
         if numbering::is_marked(&self.text) {
             return Ok((Numbering::Marked, None));
         }
@@ -65,10 +66,14 @@ impl ProtobufSchema {
             let text = print::marked_text(&self.file, &self.imports, false);
             return Ok((Numbering::Ambiguous, Some([text.clone(), text])));
         }
+        let identity = self.identity(false);
+        // The worker's memory may hold only one compiled form of a stored schema.
+        drop(self.file);
         let mut loader = Loader::new(&source.references);
         let (by_blocks, _) = loader.load_schema(&self.text, MovedEntries::Implicit)?;
+        let is_explicit = print::identity(&by_blocks, &self.imports, false).as_bytes() == identity;
+        drop(by_blocks);
         let (without_entries, _) = loader.load_schema(&self.text, MovedEntries::All)?;
-        let is_explicit = print::identity(&by_blocks, &self.imports, false).as_bytes() == self.identity(false);
         let texts = [numbering::marked(&self.text), print::marked_text(&without_entries, &self.imports, false)];
         Ok((if is_explicit { Numbering::Explicit } else { Numbering::Ambiguous }, Some(texts)))
     }

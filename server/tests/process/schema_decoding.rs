@@ -197,6 +197,15 @@ fn commands_know_the_schema_of_a_topic_and_a_pipe_gets_the_bytes() {
 }
 
 #[test]
+fn the_numbering_of_a_large_schema_fits_the_memory_that_parses_it() {
+    let node = Node::start("decoding-large-numbering", &[]);
+    let fields = String::from_iter((1..=10).map(|number| format!("string field_{number} = {number};")));
+    let messages = String::from_iter((0..120).map(|number| format!("message M{number} {{ {fields} }}")));
+    let schema = format!("syntax = 'proto3'; message A {{ map<int32, int32> m = 1; message B {{}} }} {messages}");
+    register(&node.http, "t-value", "PROTOBUF", &schema).expect(200);
+}
+
+#[test]
 fn a_filtering_member_commits_no_record_while_the_registry_is_unavailable() {
     let node = Node::start("decoding-member", &["--set", "group.initial.rebalance.delay.ms=0"]);
     let id = register_avro(&node.http, "t-value", USER);

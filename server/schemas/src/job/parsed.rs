@@ -5,7 +5,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use crate::avro::AvroSchema;
 use crate::json::JsonSchema;
 use crate::protobuf::ProtobufSchema;
-use crate::{Analysis, Error, Fingerprints, Format, Incompatibility, Numbering, Schema, Source};
+use crate::{Analysis, Error, Fingerprints, Format, Incompatibility, Schema, Source};
 
 pub(super) enum Parsed {
     Avro(Box<AvroSchema>),
@@ -33,24 +33,19 @@ impl Parsed {
         })
     }
 
-    pub(super) fn analyze(&self, source: &Source) -> Result<Analysis, Error> {
-        let (numbering, marked_texts) = match self {
-            Parsed::Protobuf(schema) => schema.numbering(source)?,
-            _ => Default::default(),
-        };
-        let unnumbered = match self {
-            Parsed::Protobuf(schema) if numbering != Numbering::Unaffected => {
-                Some(sha256(&schema.unnumbered_identity()))
-            }
-            _ => None,
-        };
-        let forms = with_schema!(self, schema => [false, true].map(|normalize| sha256(&schema.identity(normalize))));
-        Ok(with_schema!(self, schema => Analysis {
+    pub(super) fn analyze(self, source: &Source) -> Result<Analysis, Error> {
+        let forms = with_schema!(&self, schema => [false, true].map(|normalize| sha256(&schema.identity(normalize))));
+        let mut analysis = with_schema!(&self, schema => Analysis {
             texts: [false, true].map(|normalize| schema.text(normalize)),
-            fingerprints: Fingerprints { forms, numbering, unnumbered },
-            marked_texts,
+            fingerprints: Fingerprints { forms, ..Fingerprints::default() },
+            marked_texts: None,
             flaws: schema.flaws(),
-        }))
+        });
+        if let Parsed::Protobuf(schema) = self {
+            analysis.fingerprints.unnumbered = schema.unnumbered_identity().map(|identity| sha256(&identity));
+            (analysis.fingerprints.numbering, analysis.marked_texts) = schema.into_numbering(source)?;
+        }
+        Ok(analysis)
     }
 
     pub(super) fn incompatibilities(&self, writer: &Parsed) -> Result<Vec<Incompatibility>, Error> {

@@ -14,6 +14,7 @@ pub(super) fn find(graph: &Graph) -> BTreeSet<String> {
         let Some(named) = &node.named else { continue };
         let (namespace, simple) = split_name(&named.name);
         search.check_name(simple);
+        named.aliases.iter().for_each(|alias| search.check_name(split_name(alias).1));
         if !namespace.is_empty() && !namespace.split('.').all(is_valid_name) {
             search.report(format!(
                 "each part of the namespace \"{namespace:.200}\" must have only ASCII letters, digits and _, and no \

@@ -175,5 +175,6 @@ fn invalid_defaults_and_names_are_flaws() {
     }
     assert!(flaws(&record("my-db.public.R", "")).contains("namespace \"my-db.public\""));
     assert!(flaws(&record("R", &field("größe", "'int'"))).contains("name \"größe\""));
+    assert!(flaws("{'type':'fixed','name':'F','size':1,'aliases':['shop.a-b']}").contains("name \"a-b\""));
     assert_eq!(flaws(&exponential(90, "")), "");
 }

@@ -197,7 +197,7 @@ def vanished_host(lab):
 def stall(lab):
     lab.launch_alone()
     load = lab.load("--rate 100 --warmup 0 --duration 10s --timeout 12s --keep-topics")
-    wait_for_progress(load)
+    load.wait_until("an acknowledgement", lambda: re.search(r"\d s +[1-9]\d* records/s", load.printed()))
     lab.nodes[1].process.send_signal(signal.SIGSTOP)
     result = result_of(load, 1)
     print(f"  a gap of {longest_gap_s(result):.1f} s, {result['records']} of 1000 records acknowledged")
@@ -278,6 +278,8 @@ def cpu_quota(lab):
     lab.cleanup.callback(wait_until, "an empty control group", lambda: not group.rmdir(), ignoring=OSError)
     lab.launch_alone()
     (group / ("cpu.cfs_quota_us" if is_v1 else "cpu.max")).write_text("20000")
+    # With the highest weight, other programs cannot keep the broker below its quota.
+    (group / ("cpu.shares" if is_v1 else "cpu.weight")).write_text("262144" if is_v1 else "10000")
     (group / "cgroup.procs").write_text(str(lab.nodes[1].process.pid))
     lab.expect("cpu_quota", 1, COSTLY)
 

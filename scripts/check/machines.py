@@ -201,7 +201,7 @@ def stall(lab):
     lab.nodes[1].process.send_signal(signal.SIGSTOP)
     result = result_of(load, 1)
     print(f"  a gap of {longest_gap_s(result):.1f} s, {result['records']} of 1000 records acknowledged")
-    assert longest_gap_s(result) > 11 and not result["overloaded"]
+    assert longest_gap_s(result) > 11 and result["seconds"] > 11 and not result["overloaded"]
     assert 0 < result["unacknowledged_records"] == 1000 - result["records"]
 
 

@@ -124,7 +124,9 @@ fn commit_waits(brokers: &[Samples], period: &Range<f64>) -> Vec<(i32, f64)> {
 /// of that period.
 pub(crate) fn summarize(brokers: &[Samples], own: &OwnLoad, measured: Range<f64>) -> Option<ClusterLoad> {
     let intervals = brokers.iter().map(|broker| broker.taken.len().saturating_sub(1)).max()?;
-    let columns = intervals.clamp(1, MAX_COLUMNS);
+    // The time after the last response of any broker gets empty columns.
+    let sampled_s = brokers.iter().filter_map(|broker| Some(broker.taken.last()?.0)).fold(0.0, f64::max);
+    let columns = ((intervals as f64 * (measured.end / sampled_s).max(1.0)) as usize).clamp(1, MAX_COLUMNS);
     let mut load = ClusterLoad { column_s: measured.end / columns as f64, ..ClusterLoad::default() };
     let periods = Vec::from_iter((0..columns).map(|at| at as f64 * load.column_s..(at + 1) as f64 * load.column_s));
     let series = |busy: &dyn Fn(&Range<f64>) -> Option<f64>| {
@@ -230,6 +232,8 @@ mod tests {
         let load = summarize(&brokers, &own, 1.0..4.0).unwrap();
         assert_eq!(load.cores[0].busy_percent, [Some(100), Some(50), None, Some(50)]);
         assert_eq!((load.cores[0].busy, load.disks[0].busy), (0.5, 0.75));
+        let stalled = summarize(&brokers, &own, 1.0..6.0).unwrap();
+        assert_eq!(stalled.cores[0].busy_percent, [Some(100), Some(50), None, Some(50), None, None]);
         assert!(summarize(&brokers, &own, 2.0..3.0).is_none() && summarize(&[], &own, 0.0..1.0).is_none());
     }
 }

@@ -227,7 +227,8 @@ impl Monitor<'_> {
         // Ctrl-C discards the records that linger, which is no fault of the cluster.
         let is_disturbed = shared.aborted.is_set() || overload.is_some() || !gaps.is_empty();
         let is_measured = self.sampler.is_measuring();
-        let result = self.sampler.finish();
+        // A gap that no acknowledgement has ended lowers the rates like any other.
+        let result = self.sampler.finish(gaps.last().map_or(0.0, |gap| gap.to_s));
         // CPU time is the fallback for kernels without scheduler statistics. A spinning thread always looks busy.
         let busy = busy.max(result.own_cpu.as_ref().map_or(0.0, |cpu| cpu.cores) / plan.cpus.len() as f64).min(1.0);
         let loadgen_saturated = busy >= SATURATED_SHARE && plan.spin.is_zero();

@@ -162,7 +162,9 @@ impl<'a> Sampler<'a> {
     }
 
     /// Summarises the time since the warm-up. The monitor adds the events and the verdict.
-    pub(crate) fn finish(mut self) -> Measurements {
+    ///
+    /// A rate ends with its last record, but not before `min_end_s` seconds after the start.
+    pub(crate) fn finish(mut self, min_end_s: f64) -> Measurements {
         let to = self.collect();
         drain(&mut self.tick.latencies, &mut self.second.latencies);
         self.end_second(to);
@@ -173,7 +175,9 @@ impl<'a> Sampler<'a> {
         let has_both = !plan.subscriptions.is_empty();
         let (latency, end_to_end) =
             if plan.producers.is_empty() { (end_to_end, None) } else { (produce, has_both.then_some(end_to_end)) };
-        let throughput = throughput_between(from.at, self.primary(&from), self.primary(&to));
+        let warmup_s = from.at.since(self.start).as_secs_f64();
+        let min_s = min_end_s - warmup_s;
+        let throughput = throughput_between(from.at, min_s, self.primary(&from), self.primary(&to));
         let cpu = |before: Option<f64>, after: Option<f64>| {
             let seconds = after? - before?;
             Some(Cpu::new(seconds, per(seconds, to.at.since(from.at).as_secs_f64())?, &throughput))
@@ -182,8 +186,8 @@ impl<'a> Sampler<'a> {
             self.result.timeline.clear();
         }
         Measurements {
-            warmup_s: from.at.since(self.start).as_secs_f64(),
-            consumed: has_both.then(|| throughput_between(from.at, from.consumed, to.consumed)),
+            warmup_s,
+            consumed: has_both.then(|| throughput_between(from.at, min_s, from.consumed, to.consumed)),
             latency,
             end_to_end,
             scheduling_delay: (delay.n > 0).then_some(delay),
@@ -199,9 +203,10 @@ fn drain(from: &mut Histograms, into: &mut Histograms) {
     into.iter_mut().zip(from).for_each(|(into, from)| into.drain_from(from));
 }
 
-fn throughput_between(start: Instant, from: Totals, to: Totals) -> Throughput {
-    let (seconds, records, bytes) =
-        (to.last.since(start).as_secs_f64(), to.records - from.records, to.bytes - from.bytes);
+fn throughput_between(start: Instant, min_s: f64, from: Totals, to: Totals) -> Throughput {
+    let seconds = to.last.since(start).as_secs_f64().max(min_s);
+    let records = to.records - from.records;
+    let bytes = to.bytes - from.bytes;
     Throughput {
         seconds,
         records,

@@ -175,6 +175,7 @@ fn a_stall_until_the_end_is_a_gap_with_unacknowledged_records() {
         let result = lab.run(&format!("{RUN} -r 100 -d 500ms --timeout 3s --html page {flags}"), 1);
         let gap = result["gaps"].as_array().unwrap().last().unwrap();
         assert!(gap["to_s"].as_f64().unwrap() - gap["from_s"].as_f64().unwrap() > 2.0, "{gap}");
+        assert!(result["seconds"].as_f64().unwrap() > 2.0, "the rate must include the gap");
         assert_eq!(result["unacknowledged_records"], 50 - result["records"].as_u64().unwrap());
         assert!(result["overloaded"] == false && lab.read("page").contains("records remained unacknowledged"));
         assert!(result["records"] != 0 || !lab.read("page").contains("own delay is over half"));

@@ -312,9 +312,10 @@ fn a_node_follows_the_topic_without_being_asked() {
     // Any request that shows a node's progress would make the node read.
     std::thread::sleep(std::time::Duration::from_secs(8));
     nodes[1].get(&format!("/registry/schemas/ids/{deleted}")).expect(404);
+    let logged = cluster.log(2).len();
     cluster.kill(0);
     cluster.kill(1);
-    await_some("the loss of the leader", || (nodes[2].get("/ready").status == 503).then_some(()));
+    await_some("the loss of the quorum", || cluster.log(2)[logged..].find("no contact with an active controller"));
     nodes[2].get(&format!("/registry/schemas/ids/{kept}")).expect(200);
 }
 

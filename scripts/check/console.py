@@ -864,6 +864,8 @@ def consume_in_terminal(topic):
 def produce_with_schemas(ui):
     """Confluent's deserializers read the record of the dialog, and that of its equivalent command."""
     registry = SchemaRegistryClient({"url": f"{ui.api.origin}/registry"})
+    # A client caches the text that it registers, but the Protobuf deserializer needs a descriptor.
+    author = SchemaRegistryClient({"url": f"{ui.api.origin}/registry"})
     proto = 'syntax = "proto3"; message Other {} message Order { int32 id = 1; string customer = 2; }'
     json_schema = json.dumps({"type": "object", "properties": {"id": {"type": "integer"}}})
     read_avro = AvroDeserializer(registry)
@@ -876,8 +878,8 @@ def produce_with_schemas(ui):
         ("json", json_schema, "field /id", JSONDeserializer(None, schema_registry_client=registry)),
     ):
         ui.api.call("POST", "/topics", {"name": topic, "partitions": 1})
-        registry.register_schema(f"{topic}-key", Schema('"long"', "AVRO"))
-        registry.register_schema(f"{topic}-value", Schema(schema, topic.upper()))
+        author.register_schema(f"{topic}-key", Schema('"long"', "AVRO"))
+        author.register_schema(f"{topic}-value", Schema(schema, topic.upper()))
         ui.go_to("Topics", topic, "Records")
         ui.start("Produce")
         ui.fill({"Key": "5", "Value": json.dumps({**order, "id": "seven"})})

@@ -10,7 +10,7 @@ use wire::protocol::ErrorCode;
 use wire::protocol::messages::alter_configs::{AlterConfigsRequest, AlterConfigsResource};
 use wire::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 
-use crate::broker::{Folder, await_some};
+use crate::broker::{Broker, Folder, await_some, unsized_command};
 use crate::cli::Cli;
 use crate::client::Client;
 use crate::cluster::Cluster;
@@ -281,7 +281,9 @@ fn tools_find_the_registry_without_its_path_or_its_port() {
 #[test]
 fn a_burst_beyond_the_connection_limit_gets_every_response() {
     let folder = Folder::new("registry-burst");
-    let broker = start(&folder, "--listen 127.0.0.1:0 --http 127.0.0.1:0").expect("the broker starts");
+    // This allows 32 connections. With less memory, they and a worker leave none for the requests.
+    let flags = "--memory 128MiB --journal 16MiB --listen 127.0.0.1:0 --http 127.0.0.1:0";
+    let broker = Broker::spawn(&folder, unsized_command(&folder).args(flags.split(' '))).expect("the broker starts");
     let http = registry_of(&broker.log());
     register(&http, "first", "\"int\"");
     let body = json!({ "schema": "\"int\"" }).to_string();
@@ -292,7 +294,7 @@ fn a_burst_beyond_the_connection_limit_gets_every_response() {
         socket.write_all(request.as_bytes()).expect("the connection is open");
         socket
     };
-    for mut socket in Vec::from_iter((0..100).map(send)) {
+    for mut socket in Vec::from_iter((0..56).map(send)) {
         let mut status = [0; 12];
         socket.read_exact(&mut status).expect("the broker responds");
         assert_eq!(&status, b"HTTP/1.1 200");

@@ -307,6 +307,7 @@ fn a_node_follows_the_topic_without_being_asked() {
     let mut cluster = Cluster::of_three(163, &[1, 2]);
     let nodes = [0, 1, 2].map(|number| registry_of(&cluster.log(number)));
     let deleted = register(&nodes[1], "deleted", &record_schema("Deleted"));
+    nodes[1].get(&format!("/registry/schemas/ids/{deleted}")).expect(200);
     let kept = register(&nodes[0], "kept", &record_schema("Kept"));
     for path in ["deleted", "deleted?permanent=true"] {
         nodes[0].send("DELETE", &format!("/registry/subjects/{path}"), Value::Null).expect(200);

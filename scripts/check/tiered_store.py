@@ -97,6 +97,7 @@ def start_broker(credentials=None, bucket="bucket", port=STORE_PORT, log_level="
                "--memory", "256MiB", "--journal", "64MiB", "--cores", str(min(os.sched_getaffinity(0))),
                "--remote-store", f"{STORE.scheme}://{bucket}/some/prefix", "--log-level", log_level,
                "--remote-endpoint", f"http://127.0.0.1:{port}{STORE.path}",
+               "--set", "offsets.topic.num.partitions=3", "--set", "transaction.state.log.num.partitions=3",
                *(word for name in intervals for word in ("--set", f"{name}=200"))]
     broker = start("broker", command, **(credentials or STORE.credentials(SECRET)))
     broker.wait_until_started()
@@ -225,7 +226,7 @@ def main():
     broker.kill()
     shutil.rmtree(WORK / "data")
     start_broker()
-    status, output = remote("restore", "--confirm", old_cluster)
+    status, output = remote("restore", "--confirm", old_cluster, "--timeout", f"{TIMEOUT_S}s")
     assert status == 0, output
     records = {offset: number for offset, number in records.items() if offset < end} | produce(range(1000, 1030))
     expect(records).close()

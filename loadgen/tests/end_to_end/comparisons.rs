@@ -121,7 +121,7 @@ fn a_plan_is_recommended_only_for_a_real_lead() {
     assert!(clear.contains("\"b\" has the highest rate") && clear.contains("Start the broker with: --b"), "{clear}");
     assert!(results.lab.read("page").contains("shard + metadata"));
     let close = rank(101.0);
-    assert!(close.contains("The plans are not distinguishable") && close.contains("first plan: --a"), "{close}");
+    assert!(close.contains("The plans are not distinguishable") && close.contains("the first: --a"), "{close}");
     let mut faster = results.rounds(5, 150.0);
     faster["rounds"][0]["failures"] = json!({"count": 1, "first": ["nothing was measured"]});
     let disturbed = results.output("rank session --html page", &results.rounds(0, 100.0), &faster);

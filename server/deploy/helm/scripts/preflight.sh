@@ -30,7 +30,7 @@ check_spare_replicas() {
     *) refuse "the pods would restart, and $body. The running nodes must match the CA and the metrics token in the" \
       "secrets. $override" ;;
   esac
-  # After `kubectl scale` or allowRemoval, all pods can be in sync while partitions do not have the replica of a removed pod.
+  # After `kubectl scale` or allowRemoval, all pods can be in sync while a removed pod still owns replicas.
   local next=$((NODES > installed_nodes ? NODES : installed_nodes))
   ask_cluster "remove=$next" ||
     refuse "the pods would restart while $NAME-$next does not exist, but $body. Raise nodes, or run" \

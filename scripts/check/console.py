@@ -669,9 +669,8 @@ def decommission(ui):
     ui.view_in_both_themes("decommissioned")
     ui.go_to("Overview")
     # The page learns from failed requests that the node has left.
-    ui.errors = [
-        it for it in ui.errors if not re.match(r"Failed to load resource: .*/(nodes/3|traffic\?node=3&.*)$", it)
-    ]
+    expected = r"Failed to load resource: .*/(nodes/3(/configs\?.*)?|traffic\?node=3&.*)$"
+    ui.errors = [it for it in ui.errors if not re.match(expected, it)]
     expect(ui.stat("Nodes up")).to_have_text("3 of 3")
     expect(ui.page.get_by_text("Cluster healthy")).to_be_visible()
     with consumer_of("large", "audit", "audit-1") as consumer:

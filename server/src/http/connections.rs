@@ -7,12 +7,15 @@
 //! Invariant: no connection stays in that queue for much longer than [`MAX_QUEUE_TIME`].
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 use engine_runtime::link::eviction::select_eviction_victim;
+use futures_lite::future::poll_once;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::timeout;
 
@@ -23,7 +26,7 @@ const GRACE: Duration = Duration::from_millis(250);
 const BUSY_GRACE: Duration = Duration::from_secs(2);
 /// After the queue has had connections for this long, any connection can be replaced.
 const MAX_QUEUE_TIME: Duration = Duration::from_secs(10);
-/// How often a waiting connection looks for one to replace. A longer pause between two connections ends the queue.
+/// How often a waiting connection looks for one to replace.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The activity of a connection, in the order in which connections are replaced.
@@ -74,7 +77,6 @@ pub(super) struct Connections {
     /// The connections that have not been evicted, by the order of their arrival.
     open: BTreeMap<u64, Weak<OpenConnection>>,
     admitted: u64,
-    admitted_at: Instant,
     has_queue: Arc<AtomicBool>,
     /// The last time at which the kernel's queue was empty.
     queue_since: Instant,
@@ -88,18 +90,25 @@ impl Connections {
             slots: Arc::new(Semaphore::new(limit)),
             open: BTreeMap::new(),
             admitted: 0,
-            admitted_at: now(),
             has_queue: Arc::default(),
             queue_since: now(),
             flooded_until: now(),
         }
     }
 
+    /// Takes the next connection from the kernel's queue, and notes if that was empty. A pause between two connections
+    /// does not show that, because this thread has a low priority.
+    pub(super) async fn accept(&mut self, listener: &TcpListener) -> io::Result<(TcpStream, SocketAddr)> {
+        if let Some(queued) = poll_once(listener.accept()).await {
+            return queued;
+        }
+        let accepted = listener.accept().await;
+        self.queue_since = now();
+        accepted
+    }
+
     /// Waits for a place for a connection that has just been accepted. Dropping the permit frees the place.
     pub(super) async fn admit(&mut self, address: IpAddr) -> (Arc<OpenConnection>, OwnedSemaphorePermit) {
-        if now() > self.admitted_at + POLL_INTERVAL {
-            self.queue_since = now();
-        }
         while self.slots.available_permits() == 0 && !self.evict() {
             self.has_queue.store(true, Ordering::Relaxed);
             drop(timeout(POLL_INTERVAL, self.slots.acquire()).await);
@@ -112,7 +121,6 @@ impl Connections {
         self.open.retain(|_, it| it.strong_count() > 0);
         self.open.insert(self.admitted, Arc::downgrade(&connection));
         self.admitted += 1;
-        self.admitted_at = now();
         (connection, slot)
     }
 

@@ -281,7 +281,7 @@ impl Server {
         let by_memory = self.config.shared.http_memory.limit() / 4 / CONNECTION_BYTES;
         let mut connections = Connections::new(by_descriptors.min(by_memory).clamp(MIN_CONNECTIONS, MAX_CONNECTIONS));
         loop {
-            let Ok((stream, address)) = listener.accept().await else {
+            let Ok((stream, address)) = connections.accept(&listener).await else {
                 sleep(ACCEPT_PAUSE).await;
                 continue;
             };

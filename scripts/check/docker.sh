@@ -35,7 +35,7 @@ is_selected() { [[ -z $CHECKS || " $CHECKS " == *" $1 "* ]]; }
 VENV=$CONTAINERS_CACHE/venv
 [ -x "$VENV/bin/pip" ] || python3 -m venv "$VENV"
 "$VENV/bin/pip" install --quiet --disable-pip-version-check testcontainers==4.15.0 'confluent-kafka[avro]==2.16.1' \
-  playwright==1.66.1
+  playwright==1.66.1 packaging==26.4 # Testcontainers needs packaging, and does not declare it.
 if is_selected node; then
   npm install --silent --ignore-scripts --prefix "$CONTAINERS_CACHE/node" @testcontainers/kafka@11.14.0 kafkajs@2.2.4
   export NODE_PATH=$CONTAINERS_CACHE/node/node_modules

@@ -258,9 +258,9 @@ def check_python():
 def check_node():
     assert_has_example(TESTS / "kafka.test.js", "withEnvironment")
     shell(documented("testing-applications.md", "docker tag"))
-    shell("corelog cert certs --node localhost")
-    shell("openssl pkcs12 -export -in certs/node-localhost.pem -out certs/node.p12 -passout pass:secret")
-    run("node", TESTS / "kafka.test.js", cwd=HOME / "certs")
+    shell("openssl req -x509 -newkey rsa:2048 -noenc -subj /CN=localhost -keyout key.pem -out ca.pem")
+    shell("openssl pkcs12 -export -in ca.pem -inkey key.pem -out node.p12 -passout pass:secret")
+    run("node", TESTS / "kafka.test.js", cwd=HOME)
     passed("KafkaContainer serves a group, also with SCRAM over TLS, and needs CORELOG_INSECURE")
 
 

@@ -253,6 +253,7 @@ def scaling(release):
     release.await_rollout()
     passed("no pod restarts while a node that was not decommissioned has no pod")
 
+    release.await_name(3)
     release.corelog("topic create one --partitions 4 --replicas 1")
     with release.writing():
         release.expect_refusal(new_setting(), "(one)", "safety.allowUnreplicated")

@@ -116,6 +116,12 @@ class Release:
     def await_ready(self, node):
         wait(f"pod {node} is ready", lambda: self.pods()[node]["status"]["containerStatuses"][0]["ready"])
 
+    def await_name(self, node):
+        """Waits until the DNS cache has dropped its answers from before the pod."""
+        address = self.pods()[node]["status"]["podIP"]
+        name = f"corelog-{node}.{self.domain}"
+        wait(f"{name} resolves", lambda: address in run("getent", "ahostsv4", name).split())
+
     def await_pending(self, node):
         wait(f"pod {node} is pending", lambda: self.pods()[node]["status"]["phase"] == "Pending")
 
@@ -161,11 +167,13 @@ class Release:
         reports = []
         is_done = threading.Event()
 
+        def report(error, record):
+            reports.append((error, record.latency(), time.strftime("%T", time.gmtime())))
+
         def write():
             number = 0
             while not is_done.is_set():
-                producer.produce(topic, str(number), partition=number % 6,
-                                 on_delivery=lambda error, record: reports.append((error, record.latency())))
+                producer.produce(topic, str(number), partition=number % 6, on_delivery=report)
                 producer.poll(0)
                 number += 1
                 time.sleep(0.1)
@@ -179,9 +187,9 @@ class Release:
             is_done.set()
             writer.join()
         assert producer.flush(TIMEOUT_S) == 0
-        assert not [error for error, _ in reports if error], reports
-        delay = max(delay for _, delay in reports)
-        print(f"      {len(reports)} records, of which the slowest took {delay:.1f} s")
+        assert not [error for error, _, _ in reports if error], reports
+        delay, end = max(it[1:] for it in reports)
+        print(f"      {len(reports)} records, of which the slowest took {delay:.1f} s, until {end} UTC")
         assert delay <= max_delay_s
         read = wait("the topic is read", lambda: self.corelog(f"topic consume {topic}"))
         assert sorted(map(int, read.split())) == list(range(len(reports)))

@@ -68,9 +68,9 @@ pub(crate) enum QueryKind {
     Versions(Name),
     Version(Name, Selector, Part),
     ByMetadata(Name),
-    Lookup(Name, Submitted),
+    Lookup(Name, Box<Submitted>),
     /// Without a version, the check is that of a registration.
-    Check(Name, Option<Selector>, Submitted),
+    Check(Name, Option<Selector>, Box<Submitted>),
     Setting(Setting, Option<Name>),
 }
 
@@ -154,7 +154,7 @@ fn fields(body: &[u8]) -> Result<Fields, Error> {
     serde_json::from_slice(body).map_err(|error| Error::new(400, format!("The body is not a JSON object: {error}.")))
 }
 
-fn submitted(body: &[u8]) -> Result<Submitted, Error> {
+fn submitted(body: &[u8]) -> Result<Box<Submitted>, Error> {
     let mut fields = fields(body)?;
     let schema = fields.take_schema().map_err(Error::invalid_schema)?;
     if schema.text_bytes() > MAX_VALUE_BYTES {
@@ -168,7 +168,7 @@ fn submitted(body: &[u8]) -> Result<Submitted, Error> {
     // Java clients send -1 and 0 for a missing id and version.
     let id = fields.take("id").map_err(Error::invalid_schema)?.filter(|id| *id > 0);
     let version = fields.take("version").map_err(Error::invalid_schema)?.filter(|version| *version > 0);
-    Ok(Submitted { schema, id, version })
+    Ok(Box::new(Submitted { schema, id, version }))
 }
 
 /// Removes the field `name`, which must have one of the `allowed` values in any case.
@@ -243,7 +243,7 @@ fn route(method: &str, path: &[&str], body: &[u8]) -> Result<Option<Route>, Erro
         ("DELETE", ["subjects", name]) => Change(C::DeleteSubject(subject(name)?)),
         ("GET", ["subjects", name, "metadata"]) => Query(Q::ByMetadata(subject(name)?)),
         ("GET", ["subjects", name, "versions"]) => Query(Q::Versions(subject(name)?)),
-        ("POST", ["subjects", name, "versions"]) => Change(C::Register(subject(name)?, Box::new(submitted(body)?))),
+        ("POST", ["subjects", name, "versions"]) => Change(C::Register(subject(name)?, submitted(body)?)),
         ("GET", ["subjects", name, "versions", number]) => version(name, number, Part::All)?,
         ("GET", ["subjects", name, "versions", number, "schema"]) => version(name, number, Part::Text)?,
         ("GET", ["subjects", name, "versions", number, "referencedby"]) => version(name, number, Part::ReferencedBy)?,

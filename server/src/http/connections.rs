@@ -4,7 +4,8 @@
 //! A connection that waits for the node keeps its place. A burst of requests therefore queues up in the kernel, and
 //! each response then ends its connection.
 //!
-//! Invariant: no connection stays in that queue for much longer than [`MAX_QUEUE_TIME`].
+//! Invariant: no connection stays in that queue for much longer than [`MAX_QUEUE_TIME`]. A request that must make way
+//! after that time gets the status 503.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -13,11 +14,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
+use axum::http::StatusCode;
+use axum::http::header::{CONNECTION, CONTENT_TYPE, RETRY_AFTER};
+use axum::response::{IntoResponse, Response};
 use engine_runtime::link::eviction::select_eviction_victim;
-use futures_lite::future::poll_once;
+use futures_lite::future::{or, poll_once};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::admin::clock::now;
 
@@ -46,7 +50,9 @@ pub(super) struct OpenConnection {
     /// With the time at which the phase began.
     phase: Mutex<(Phase, Instant)>,
     has_queue: Arc<AtomicBool>,
-    pub evicted: Notify,
+    evicted: Notify,
+    /// Ends the request of an evicted connection.
+    cancelled: Notify,
 }
 
 impl OpenConnection {
@@ -56,6 +62,28 @@ impl OpenConnection {
 
     pub(super) fn enter(&self, phase: Phase) {
         *self.phase() = (phase, now());
+    }
+
+    /// Waits until the connection has been evicted, and a request in progress has had the time for its response.
+    pub(super) async fn wait_for_eviction(&self) {
+        self.evicted.notified().await;
+        let is_working = self.phase().0 == Phase::Working;
+        if is_working {
+            self.cancelled.notify_one();
+            sleep(GRACE).await;
+        }
+    }
+
+    /// Returns the result of `handler`, or a last response with the status 503 if the connection is evicted first.
+    pub(super) async fn respond(&self, handler: impl Future<Output = Response>) -> Response {
+        let refusal = async {
+            self.cancelled.notified().await;
+            let headers = [(CONNECTION, "close"), (CONTENT_TYPE, "application/json"), (RETRY_AFTER, "1")];
+            let message = "The node has too many requests. This one may have taken effect. Try again.";
+            let body = serde_json::json!({ "error_code": 503, "message": message });
+            (StatusCode::SERVICE_UNAVAILABLE, headers, body.to_string()).into_response()
+        };
+        or(handler, refusal).await
     }
 
     /// Returns true if a new connection waits for a place.
@@ -117,7 +145,8 @@ impl Connections {
         self.has_queue.store(false, Ordering::Relaxed);
         let phase = Mutex::new((Phase::Open, now()));
         let has_queue = self.has_queue.clone();
-        let connection = Arc::new(OpenConnection { address, phase, has_queue, evicted: Notify::new() });
+        let connection =
+            Arc::new(OpenConnection { address, phase, has_queue, evicted: Notify::new(), cancelled: Notify::new() });
         self.open.retain(|_, it| it.strong_count() > 0);
         self.open.insert(self.admitted, Arc::downgrade(&connection));
         self.admitted += 1;
@@ -167,6 +196,22 @@ mod tests {
     use futures_lite::future::block_on;
 
     use super::*;
+
+    #[test]
+    fn an_evicted_request_gets_a_response_before_its_connection_closes() {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        let mut connections = Connections::new(1);
+        let (working, _slot) = block_on(connections.admit(IpAddr::from([127, 0, 0, 1])));
+        working.enter(Phase::Working);
+        connections.queue_since = now() - 2 * MAX_QUEUE_TIME;
+        assert!(connections.evict());
+        let closed = async {
+            working.wait_for_eviction().await;
+            None
+        };
+        let answered = async { Some(working.respond(std::future::pending()).await.status()) };
+        assert_eq!(runtime.block_on(or(closed, answered)), Some(StatusCode::SERVICE_UNAVAILABLE));
+    }
 
     #[test]
     fn an_overdue_queue_replaces_the_oldest_request_and_keeps_a_new_connection() {

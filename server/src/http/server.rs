@@ -292,7 +292,7 @@ impl Server {
                 memory.force_grow(CONNECTION_BYTES);
                 // An error affects only this client.
                 let serve = async { drop(server.serve(stream, address, &connection).await) };
-                futures_lite::future::or(connection.evicted.notified(), serve).await;
+                futures_lite::future::or(connection.wait_for_eviction(), serve).await;
                 drop(slot);
             });
         }
@@ -311,7 +311,11 @@ impl Server {
             let (response, connection) = (router.clone().call(request.map(Body::new)), connection.clone());
             async move {
                 connection.enter(Phase::Open);
-                let Ok(mut response) = response.await;
+                let handler = async {
+                    let Ok(response) = response.await;
+                    response
+                };
+                let mut response = connection.respond(handler).await;
                 let is_stream = header_text(response.headers(), CONTENT_TYPE) == Some(CONTENT_TYPE_EVENTS);
                 connection.enter(if is_stream { Phase::Open } else { Phase::Idle });
                 if connection.should_close() {

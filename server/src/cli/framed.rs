@@ -89,8 +89,10 @@ struct CommandSchemas {
     /// Empty until the first use, because most topics have no schemas.
     registry: OnceLock<RegistryClient>,
     workers: Workers,
-    /// True if the user has asked for decoding, or if a member of a group filters on the decoded forms.
+    /// True if the user has asked for decoding.
     is_required: bool,
+    /// True if a member of a group filters on the decoded forms.
+    filters_for_group: bool,
 }
 
 impl CommandSchemas {
@@ -117,8 +119,8 @@ impl SchemaSource for CommandSchemas {
     }
 
     /// A member of a group would otherwise commit records that it has printed as bytes, or could not match.
-    fn must_be_available(&self) -> bool {
-        self.is_required
+    fn must_be_available(&self, is_doubtful: bool) -> bool {
+        self.filters_for_group || self.is_required && !is_doubtful
     }
 }
 
@@ -151,7 +153,8 @@ impl DecodeArgs {
             admin: admin.clone(),
             registry: OnceLock::new(),
             workers: Workers::new(None),
-            is_required: self.decode || commits && filter.reads_content(),
+            is_required: self.decode,
+            filters_for_group: commits && filter.reads_content(),
         };
         if self.decode {
             schemas.registry()?;

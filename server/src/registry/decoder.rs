@@ -48,7 +48,8 @@ pub(crate) trait SchemaSource: Send + Sync {
     fn is_external(&self) -> bool;
 
     /// Returns true if [`LookupError::Unavailable`] ends the read. Otherwise, the records get it as their reason.
-    fn must_be_available(&self) -> bool;
+    /// `is_doubtful` says that the data may be a number or a UUID.
+    fn must_be_available(&self, is_doubtful: bool) -> bool;
 }
 
 /// The decoder of one request or command.
@@ -108,7 +109,7 @@ impl Decoder {
         };
         let outcomes = match outcomes {
             Ok(outcomes) => outcomes,
-            Err(LookupError::Unavailable(reason)) if self.source.must_be_available() && !first.is_doubtful => {
+            Err(LookupError::Unavailable(reason)) if self.source.must_be_available(first.is_doubtful) => {
                 return Err(AdminError::new(ErrorKind::Unavailable, reason));
             }
             Err(error) => {
@@ -262,7 +263,7 @@ mod tests {
             false
         }
 
-        fn must_be_available(&self) -> bool {
+        fn must_be_available(&self, _: bool) -> bool {
             false
         }
     }

@@ -214,13 +214,14 @@ fn the_numbering_of_a_large_schema_fits_the_memory_that_parses_it() {
 fn a_filtering_member_commits_no_record_while_the_registry_is_unavailable() {
     let node = Node::start("decoding-member", &["--set", "group.initial.rebalance.delay.ms=0"]);
     let id = register_avro(&node.http, "t-value", USER);
-    node.http.produce("t", [json!({ "value": framed(id, b"\x02a") }), json!({ "value": r#"{"name":"a"}"# })]);
-    let consume = "topic consume t --group g --where name=a --max-records 1";
+    // The first value has eight bytes, so it could also be a number.
+    node.http.produce("t", [json!({ "value": framed(id, b"\x04ab") }), json!({ "value": r#"{"name":"ab"}"# })]);
+    let consume = "topic consume t --group g --where name=ab --max-records 1";
     let closing = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", closing.local_addr().unwrap());
     std::thread::spawn(move || closing.incoming().for_each(drop));
     node.cli.fails(&format!("{consume} --schema-registry-url {url}"), 1, "Cannot reach the schema registry");
-    assert_eq!(node.cli.ok(consume), "\0\0\0\0\x01\x02a\n");
+    assert_eq!(node.cli.ok(consume), "\0\0\0\0\x01\x04ab\n");
 }
 
 #[test]

@@ -111,7 +111,7 @@ impl SchemaSource for CallerSchemas {
         self.external.is_some()
     }
 
-    fn must_be_available(&self) -> bool {
+    fn must_be_available(&self, _: bool) -> bool {
         false
     }
 }

@@ -549,7 +549,7 @@ fn no_test_is_in_a_target_that_is_not_tested() {
 
 /// Paths that may use standard library sockets and threads: the `Io` backend, the helper threads, and the admin client
 /// with its connections for the HTTP API. None of the last two runs on a core.
-const MAY_BYPASS_IO: [&str; 16] = [
+const MAY_BYPASS_IO: [&str; 17] = [
     "server/src/cli/interrupt.rs",
     "server/src/registry/workers/child.rs",
     "server/src/runtime.rs",
@@ -564,6 +564,7 @@ const MAY_BYPASS_IO: [&str; 16] = [
     "server/src/host/probes.rs",
     "server/src/remote_store/tests.rs",
     "server/src/supervisor.rs",
+    "server/src/http/connections.rs",
     "server/src/http/server.rs",
     "server/src/http/api/advertised.rs",
 ];

@@ -50,6 +50,16 @@ pub(super) fn is_from_browser(request: &Parts) -> bool {
         && header_text(&request.headers, USER_AGENT).is_some_and(|agent| agent.starts_with("Mozilla/"))
 }
 
+/// Returns true if a page may have sent the request, also one that has replaced `User-Agent`, as Firefox allows.
+///
+/// A page can change `Accept-Language`, but the browser adds it if it is missing. Node's `fetch` sends that header too,
+/// with `Sec-Fetch-Mode` and without `Sec-Fetch-Site`. A browser sends both or neither, and a page can set neither.
+pub(super) fn may_be_from_page(request: &Parts) -> bool {
+    let headers = &request.headers;
+    let is_from_node = headers.contains_key("sec-fetch-mode") && !headers.contains_key("sec-fetch-site");
+    headers.contains_key(ORIGIN) || headers.contains_key(ACCEPT_LANGUAGE) && !is_from_node
+}
+
 /// Checks that no page of another origin has sent the request.
 ///
 /// Browsers send `Sec-Fetch-Site` only with TLS and to loopback names, and a page can send a GET without `Origin`. The

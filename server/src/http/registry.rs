@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use axum::body::{Body, HttpBody};
 use axum::extract::Request;
-use axum::http::header::{ACCEPT, CONTENT_TYPE, ORIGIN, RETRY_AFTER, WWW_AUTHENTICATE};
+use axum::http::header::{ACCEPT, CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -18,7 +18,7 @@ use registry::{Error, Reply};
 use super::api::service::{Api, peer_of};
 use super::body::{header_text, retaining, to_json};
 use super::connections::keep_until_response;
-use super::origin::{check_origin, is_from_browser};
+use super::origin::{check_origin, is_from_browser, may_be_from_page};
 use super::problem::Problem;
 use crate::admin::{AdminError, ErrorKind};
 use crate::gateway::callers::Workload;
@@ -121,9 +121,8 @@ impl RegistryApi {
 
     async fn serve(self: Arc<Self>, head: Parts, body: Body) -> Result<Encoded, Error> {
         let api = &self.api;
-        // Applications use service names that the node cannot know, and are not subject to DNS rebinding. Some
-        // browsers let a page replace `User-Agent`, but all send `Origin` with a write.
-        if is_from_browser(&head) || head.headers.contains_key(ORIGIN) {
+        // Applications use service names that the node cannot know, and are not subject to DNS rebinding.
+        if may_be_from_page(&head) {
             api.check_host(&head).map_err(from_problem)?;
         }
         check_origin(&head).map_err(from_problem)?;

@@ -181,6 +181,9 @@ fn the_own_port_is_independent_of_the_console_and_refuses_other_sites() {
     let browser = application.with_header("User-Agent", "Mozilla/5.0").with_header("Accept-Language", "en");
     browser.with_header("Sec-Fetch-Site", "same-origin").get("/subjects").expect(403);
     application.with_header("Origin", "http://registry.example:8081").post("/subjects/a", json!({})).expect(403);
+    let disguised = application.with_header("User-Agent", "node").with_header("Accept-Language", "*");
+    disguised.get("/subjects").expect(403);
+    disguised.with_header("Sec-Fetch-Mode", "cors").get("/subjects").expect(200);
     own.get("/metrics").expect(404);
     assert_eq!(registry_of(&log).get("/registry/subjects").expect(200).json(), json!(["a"]));
 }

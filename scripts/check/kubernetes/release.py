@@ -105,7 +105,7 @@ class Release:
         return {int(it["metadata"]["name"].split("-")[-1]): it for it in pods}
 
     def processes(self, *nodes):
-        """Returns a value that changes as soon as one of the nodes is told to stop."""
+        """Returns a value that changes as soon as the pod of one of the nodes begins to terminate."""
         pods = self.pods()
         return [(it["metadata"]["uid"], it["metadata"].get("deletionTimestamp"),
                  it["status"]["containerStatuses"][0]["restartCount"]) for it in map(pods.__getitem__, nodes)]

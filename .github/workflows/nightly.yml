@@ -40,6 +40,8 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+          # The upgrade checks build the previous release from the history.
+          fetch-depth: 0
       - uses: ./.github/actions/setup
       - run: scripts/nightly.sh "$STEP"
         env:

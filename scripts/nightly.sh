@@ -6,10 +6,12 @@
 #   scripts/nightly.sh STEP...   run the named steps
 #   scripts/nightly.sh --list    list the steps
 # Environment (defaults in parentheses):
+#   FIRST_SEED     first seed of each search (the Unix time multiplied by a million, which no earlier run has used)
 #   NODE_SEEDS     seeds per single-node simulation test (1000)
 #   CLUSTER_SEEDS  seeds per cluster simulation test (100)
 #   COMBINED_SEEDS seeds of the workload that combines all features (1000)
 #   MIRROR_SEEDS   seeds of that workload on a cluster and its mirror (500)
+#   SCHEMA_SEEDS   seeds of the schema registry's workload (300)
 #   HTTP_REQUESTS  generated requests to the HTTP API (10000)
 #   FUZZ_SECONDS   duration of each fuzz target (600)
 #   SOAK_HOURS     duration of the soak test (2)
@@ -25,6 +27,7 @@ ROOT=$PWD
 source scripts/lib/steps.sh
 source scripts/lib/conda.sh
 export CARGO_INCREMENTAL=0 REQUIRE_IO_URING=1
+FIRST_SEED=${FIRST_SEED:-$(date +%s)000000}
 
 ALL_STEPS=(deny advisories models strict-tests release-scripts planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds
   combined-seeds mirror-seeds schema-seeds gray-matrix large-failover requests http-requests http-api fuzz faults kill9
@@ -44,6 +47,20 @@ cargo_test() {
   "$CARGO" test --profile sim --workspace --no-fail-fast "$@" --include-ignored --skip ci_seeds:: |
     tee "$STEP_DIR/test.log"
   grep -q '^running [1-9]' "$STEP_DIR/test.log" || { echo "no test matches: $*"; return 1; }
+}
+# search COUNT CARGO_ARGUMENT... -- FILTER...: runs COUNT new seeds of the matching tests.
+search() { SEED=$FIRST_SEED SEEDS=$1 cargo_test "${@:2}"; }
+# Prints the command that repeats each failed step with the same seeds.
+print_repeat_commands() {
+  local name settings=
+  for name in FIRST_SEED {NODE,CLUSTER,COMBINED,MIRROR,SCHEMA}_SEEDS {HTTP_,}REQUESTS PROMOTIONS SOAK_HOURS; do
+    settings+=${!name:+$name=${!name} }
+  done
+  printf '\nTo repeat a failed step, check out commit %s and run:\n' "$(git describe --always --dirty --exclude '*')"
+  for name in "${STEPS[@]}"; do
+    grep -qs ' passed$' "$STEP_DIR/$name" || echo "  ${settings}scripts/nightly.sh $name"
+  done
+  echo "To repeat one seed of a test: SEED=NUMBER cargo test --workspace --profile sim -- --include-ignored TEST"
 }
 test_both_tiers() { test_unprivileged --profile sim --workspace --no-fail-fast -- --include-ignored --skip manual_; }
 # Installs the tools that power-cut.py needs, and sets PYTHON and BROKER.
@@ -82,26 +99,26 @@ step_release_scripts() {
   BINARIES=$binaries scripts/ci.sh packages scripts
 }
 step_planted_bugs() { cargo_test --features planted -- planted; }
-step_node_seeds() { SEEDS=${NODE_SEEDS:-1000} cargo_test --test simulation -- node_seeds::; }
-step_log_seeds() { SEEDS=130 cargo_test --test integration -- logs_match_reference_model; }
-step_uneven_seeds() { SEEDS=16 cargo_test --test simulation -- uneven::; }
-step_cluster_seeds() { SEEDS=${CLUSTER_SEEDS:-100} cargo_test --test simulation -- cluster_seeds::; }
+step_node_seeds() { search "${NODE_SEEDS:-1000}" --test simulation -- node_seeds::; }
+step_log_seeds() { search 130 --test integration -- logs_match_reference_model; }
+step_uneven_seeds() { search 16 --test simulation -- uneven::; }
+step_cluster_seeds() { search "${CLUSTER_SEEDS:-100}" --test simulation -- cluster_seeds::; }
 step_combined_seeds() {
-  SEEDS=${COMBINED_SEEDS:-1000} cargo_test --test simulation -- features_work_in_combination
+  search "${COMBINED_SEEDS:-1000}" --test simulation -- features_work_in_combination
 }
 step_mirror_seeds() {
-  SEEDS=${MIRROR_SEEDS:-500} cargo_test --test simulation -- mirror_takes_over mirror_survives \
+  search "${MIRROR_SEEDS:-500}" --test simulation -- mirror_takes_over mirror_survives \
     random_bytes_in_responses random_transactions_with_gaps
 }
-step_schema_seeds() { SEEDS=${SCHEMA_SEEDS:-300} cargo_test --test simulation -- registries_never_give; }
+step_schema_seeds() { search "${SCHEMA_SEEDS:-300}" --test simulation -- registries_never_give; }
 step_gray_matrix() { cargo_test --test simulation -- replicated::gray:: --nocapture; }
 step_large_failover() { cargo_test --test simulation -- 300_000_partitions; }
 step_http_requests() {
-  REQUESTS=${HTTP_REQUESTS:-10000} SEED=${SEED:-$RANDOM} \
+  REQUESTS=${HTTP_REQUESTS:-10000} SEED=$FIRST_SEED \
     cargo_test --test process -- generated_http_requests
 }
-step_http_api() { build_release; scripts/check/http-api.sh; }
-step_requests() { REQUESTS=${REQUESTS:-100000} cargo_test --test process -- generated_requests; }
+step_http_api() { build_release; SEED=$FIRST_SEED scripts/check/http-api.sh; }
+step_requests() { REQUESTS=${REQUESTS:-100000} SEED=$FIRST_SEED cargo_test --test process -- generated_requests; }
 step_fuzz() { install_missing c++:g++; scripts/check/fuzz.sh check; scripts/check/fuzz.sh "${FUZZ_SECONDS:-600}"; }
 step_faults() {
   install_missing mkfs.ext4:e2fsprogs losetup:mount
@@ -115,7 +132,7 @@ step_flink() { scripts/chaos/flink.sh; }
 step_burrow() { scripts/chaos/burrow.sh; }
 step_mirror() {
   install_missing javac:default-jdk-headless mvn:maven go:golang-go node:nodejs npm:npm
-  scripts/chaos/mirror.sh
+  SEED=$FIRST_SEED scripts/chaos/mirror.sh
 }
 step_rolling() { build_release; scripts/chaos/rolling.sh restart replace-disks upgrade; }
 step_mixed_cluster() {
@@ -204,7 +221,10 @@ step_redpanda() { scripts/check/redpanda.sh; }
 step_tiered_azure() { install_missing node:nodejs npm:npm; scripts/check/tiered-azure.sh; }
 step_cli() { install_missing java:default-jdk-headless mvn:maven; build_release; scripts/interop/cli.sh; }
 step_explain() { scripts/check/explain.sh; }
-step_avro_compatibility() { install_missing javac:default-jdk-headless mvn:maven; scripts/check/avro-compatibility.sh; }
+step_avro_compatibility() {
+  install_missing javac:default-jdk-headless mvn:maven
+  SEED=$FIRST_SEED scripts/check/avro-compatibility.sh
+}
 step_docker() { BROKER='' LOADGEN='' scripts/check/docker.sh; }
 step_kubernetes() { build_release; scripts/check/kubernetes.sh; }
 step_deploy() { scripts/check/deploy.sh; }
@@ -213,7 +233,7 @@ step_soak() {
     OUT=$STEP_DIR/soak-packages server/deploy/build.sh tar
     ARCHIVE=$(echo "$STEP_DIR"/soak-packages/corelog-*.tar.gz)
   fi
-  ARCHIVE=$ARCHIVE scripts/chaos/soak.sh "${SOAK_HOURS:-2}"
+  SEED=$FIRST_SEED ARCHIVE=$ARCHIVE scripts/chaos/soak.sh "${SOAK_HOURS:-2}"
 }
 
 case ${1:-} in
@@ -224,5 +244,6 @@ esac
 for name in "$@"; do
   [[ " ${ALL_STEPS[*]} " == *" $name "* ]] || { echo "unknown step '$name'; expected one of: ${ALL_STEPS[*]}" >&2; exit 2; }
 done
+echo "FIRST_SEED=$FIRST_SEED"
 run_steps "$@"
-report
+report || { print_repeat_commands; exit 1; }

@@ -217,11 +217,8 @@ fn use_virtual_log_time(world: &Rc<World>) {
 /// test function, for the command that replays a seed.
 fn check_workload(test: &'static str, kind: WorkloadSpec, seeds: u64) {
     init_logging();
-    let first = env_number("SEED");
-    let seeds = env_number("SEEDS").unwrap_or(if first.is_some() { 1 } else { seeds });
-    let first = first.unwrap_or(0);
     let threads = env_number("THREADS").unwrap_or(2);
-    let report = run_seeds(test, kind, first..first + seeds, threads as usize);
+    let report = run_seeds(test, kind, testkit::selected_seeds(seeds), threads as usize);
     println!("{report}");
     let failures = report.failures();
     assert!(failures.is_empty(), "{}", failures.join("\n"));

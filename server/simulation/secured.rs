@@ -424,8 +424,7 @@ fn run_seed(seed: u64) -> (Vec<String>, u64) {
 }
 
 fn seeds() -> std::ops::Range<u64> {
-    let first = crate::env_number("SEED").unwrap_or(0);
-    first..first + crate::env_number("SEEDS").unwrap_or(10)
+    testkit::selected_seeds(10)
 }
 
 #[test]

@@ -33,7 +33,7 @@ use crate::cluster::{BrokerOptions, Cluster};
 use crate::connection::Connection;
 use crate::runs::SETTLE_TIME;
 use crate::scripted_client::{AckedState, ScriptedClient, Step};
-use crate::{env_number, init_logging, use_virtual_log_time};
+use crate::{init_logging, use_virtual_log_time};
 
 mod greedy;
 mod stateful;
@@ -517,10 +517,9 @@ pub(crate) fn detecting_seeds(bug: engine_runtime::planted::Bug, seeds: u64) -> 
 
 fn check_latency(seeds: u64, abuse_bits: u64) {
     init_logging();
-    let first = env_number("SEED").unwrap_or(0);
-    let seeds = env_number("SEEDS").unwrap_or(if env_number("SEED").is_some() { 1 } else { seeds });
+    let seeds = testkit::selected_seeds(seeds);
     let (mut small_requests, mut max_latency, mut failures) = (0, Duration::ZERO, Vec::new());
-    for seed in first..first + seeds {
+    for seed in seeds.clone() {
         let outcome = run_seed(seed, abuse_bits);
         small_requests += outcome.small_requests;
         max_latency = max_latency.max(outcome.max_latency);
@@ -532,7 +531,7 @@ fn check_latency(seeds: u64, abuse_bits: u64) {
         );
     }
     println!("{small_requests} small requests, the longest took {max_latency:?}");
-    assert!(small_requests > 100 * seeds, "too few small requests");
+    assert!(small_requests > 100 * (seeds.end - seeds.start), "too few small requests");
     assert!(failures.is_empty(), "{} seeds failed:\n{}", failures.len(), failures.join("\n"));
 }
 

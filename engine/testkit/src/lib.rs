@@ -6,7 +6,9 @@
 mod captured_log;
 mod cpu_limit;
 mod rng;
+mod seeds;
 
 pub use self::captured_log::CapturedLog;
 pub use self::cpu_limit::cpu_limit;
 pub use self::rng::TestRng;
+pub use self::seeds::selected_seeds;

@@ -6,7 +6,7 @@ use engine_control::quorum::bootstrap::{BootstrapRecord, BootstrapWait, Bootstra
 use engine_metadata::metadata::random_id;
 use engine_runtime::link::frame::Sender;
 
-use crate::cluster::{failing_seeds, frame_round_trip, seeds};
+use crate::cluster::{failing_seeds, frame_round_trip};
 use crate::rng::Rng;
 
 const ALL: [i32; 3] = [0, 1, 2];
@@ -164,7 +164,7 @@ fn run_seed(seed: u64) {
 #[test]
 #[ignore = "long"]
 fn exactly_one_cluster_is_bootstrapped() {
-    assert_eq!(failing_seeds(seeds(5_000), run_seed).collect::<Vec<_>>(), [0u64; 0]);
+    assert_eq!(failing_seeds(testkit::selected_seeds(5_000), run_seed).collect::<Vec<_>>(), [0u64; 0]);
 }
 
 #[test]
@@ -241,5 +241,10 @@ fn planted_bugs_are_found() {
         ("late offer", offer_from_lost_disk_is_ignored_after_next_round),
         ("waiting", nodes_report_why_they_wait),
     ];
-    crate::cluster::assert_found(&engine_runtime::planted::Bug::BOOTSTRAP_BUGS, seeds(2_000), run_seed, &scenarios);
+    crate::cluster::assert_found(
+        &engine_runtime::planted::Bug::BOOTSTRAP_BUGS,
+        testkit::selected_seeds(2_000),
+        run_seed,
+        &scenarios,
+    );
 }

@@ -27,14 +27,6 @@ fn ms(milliseconds: u64) -> Duration {
     Duration::from_millis(milliseconds)
 }
 
-/// Returns the seeds to run: `0..count`, unless `SEED` or `SEEDS` is set.
-fn seeds(count: u64) -> Range<u64> {
-    let setting = |name| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let first = setting("SEED");
-    let count = setting("SEEDS").unwrap_or(if first.is_some() { 1 } else { count });
-    first.unwrap_or(0)..first.unwrap_or(0) + count
-}
-
 /// Runs each seed and yields those that panic.
 fn failing_seeds(seeds: Range<u64>, run_seed: fn(u64)) -> impl Iterator<Item = u64> {
     seeds.filter(move |seed| catch_unwind(|| run_seed(*seed)).is_err())

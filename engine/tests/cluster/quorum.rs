@@ -23,7 +23,7 @@ use wire::protocol::{ErrorCode, Uuid};
 mod dynamic;
 mod load;
 
-use crate::cluster::{encode_frame, failing_seeds, ms, seeds};
+use crate::cluster::{encode_frame, failing_seeds, ms};
 use crate::rng::Rng;
 
 const PORT: u16 = 9093;
@@ -356,7 +356,7 @@ fn run_seed(seed: u64) {
 #[test]
 #[ignore = "long"]
 fn acknowledged_changes_survive_faults() {
-    assert_eq!(failing_seeds(seeds(24), run_seed).collect::<Vec<_>>(), [0u64; 0]);
+    assert_eq!(failing_seeds(testkit::selected_seeds(24), run_seed).collect::<Vec<_>>(), [0u64; 0]);
 }
 
 #[test]
@@ -717,7 +717,7 @@ fn planted_bugs_are_found() {
     let scenario = acknowledged_change_survives_power_loss_and_failover;
     crate::cluster::assert_found(
         &engine_runtime::planted::Bug::QUORUM_BUGS,
-        seeds(20),
+        testkit::selected_seeds(20),
         run_seed,
         &[
             ("power loss", scenario),

@@ -646,10 +646,9 @@ fn compaction_with_retention_leaks_no_files() {
 #[test]
 #[ignore = "long"]
 fn compacted_logs_have_the_latest_value_of_each_key() {
-    let setting = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
-    let (first, seeds) = (setting("SEED").unwrap_or(0), setting("SEEDS").unwrap_or(50));
-    let all = (first..first + seeds).map(run_seed).fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1));
-    println!("{} records over {seeds} seeds, {} missing from reads", all.0, all.1);
+    let seeds = testkit::selected_seeds(50);
+    let all = seeds.clone().map(run_seed).fold((0, 0), |all, one| (all.0 + one.0, all.1 + one.1));
+    println!("{} records over the seeds {seeds:?}, {} missing from reads", all.0, all.1);
     assert!(all.1 > all.0 / 2, "compaction removed too few records");
 }
 

@@ -165,10 +165,9 @@ fn run_seed(seed: u64, crashes: u64) -> (usize, u64) {
 #[test]
 #[ignore = "long"]
 fn acknowledged_records_survive_crashes() {
-    let seeds = std::env::var("SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(40);
-    let first = std::env::var("SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
-    let acknowledged: usize = (first..first + seeds).map(|seed| run_seed(seed, 3).0).sum();
-    println!("{acknowledged} acknowledged records over {seeds} seeds");
+    let seeds = testkit::selected_seeds(40);
+    let acknowledged: usize = seeds.clone().map(|seed| run_seed(seed, 3).0).sum();
+    println!("{acknowledged} acknowledged records over the seeds {seeds:?}");
     assert!(acknowledged > 0);
 }
 

@@ -687,12 +687,12 @@ fn planted_bugs_are_found() {
 #[test]
 #[ignore = "long"]
 fn logs_match_reference_model() {
-    let setting = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
-    let (first, seeds) = (setting("SEED").unwrap_or(0), setting("SEEDS").unwrap_or(SEEDS));
+    let selected = testkit::selected_seeds(SEEDS);
+    let seeds = selected.end - selected.start;
     let workers = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
     let run_one =
         |seed| std::panic::catch_unwind(|| run_seed(seed, 8)).unwrap_or_else(|_| panic!("seed {seed} failed"));
-    let run_worker = |worker: usize| (first..first + seeds).skip(worker).step_by(workers).map(run_one).sum();
+    let run_worker = |worker: usize| selected.clone().skip(worker).step_by(workers).map(run_one).sum();
     let operations: u64 = std::thread::scope(|scope| {
         let running: Vec<_> = (0..workers).map(|worker| scope.spawn(move || -> u64 { run_worker(worker) })).collect();
         running.into_iter().map(|worker| worker.join().expect("all of the worker's seeds pass")).sum()

@@ -339,13 +339,12 @@ fn run_seed(seed: u64) -> [usize; 3] {
 #[test]
 #[ignore = "long"]
 fn transactions_are_atomic_across_crashes() {
-    let seeds = std::env::var("SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(6);
-    let first = std::env::var("SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
+    let seeds = testkit::selected_seeds(6);
     let mut sum = [0; 3];
-    for seed in first..first + seeds {
+    for seed in seeds.clone() {
         let counts = run_seed(seed);
         (0..3).for_each(|at| sum[at] += counts[at]);
     }
-    println!("{} committed, {} aborted, {} unknown over {seeds} seeds", sum[1], sum[2], sum[0]);
+    println!("{} committed, {} aborted, {} unknown over the seeds {seeds:?}", sum[1], sum[2], sum[0]);
     assert!(sum[1] > 10 && sum[2] > 10);
 }

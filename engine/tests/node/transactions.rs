@@ -216,9 +216,7 @@ fn run_seed(seed: u64) {
 
 #[test]
 fn only_committed_records_are_visible_across_crashes() {
-    let seeds = std::env::var("SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(4);
-    let first = std::env::var("SEED").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
-    (first..first + seeds).for_each(run_seed);
+    testkit::selected_seeds(4).for_each(run_seed);
 }
 
 #[test]

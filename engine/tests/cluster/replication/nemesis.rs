@@ -9,7 +9,7 @@ use engine_runtime::io::Instant;
 use super::disk::Disk;
 use super::net::CONTROLLER;
 use super::{Cluster, TOPIC, ms, partitions};
-use crate::cluster::{failing_seeds, seeds};
+use crate::cluster::failing_seeds;
 use crate::rng::Rng;
 
 const FAULTS: usize = 40;
@@ -266,7 +266,7 @@ pub(super) fn run_seed(seed: u64) {
 #[test]
 #[ignore = "long"]
 fn committed_records_survive_faults() {
-    assert_eq!(failing_seeds(seeds(500), run_seed).collect::<Vec<_>>(), [0u64; 0]);
+    assert_eq!(failing_seeds(testkit::selected_seeds(500), run_seed).collect::<Vec<_>>(), [0u64; 0]);
 }
 
 #[test]

@@ -389,7 +389,7 @@ fn planted_bugs_are_found() {
     ];
     crate::cluster::assert_found(
         &engine_runtime::planted::Bug::REPLICATION_BUGS,
-        crate::cluster::seeds(200),
+        testkit::selected_seeds(200),
         super::nemesis::run_seed,
         &scenarios,
     );

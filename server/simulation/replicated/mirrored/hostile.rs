@@ -88,8 +88,7 @@ fn oversized_or_endless_response_ends_only_its_connection() {
 #[test]
 #[ignore = "long"]
 fn random_bytes_in_responses_do_not_harm_the_broker() {
-    let first = crate::env_number("SEED").unwrap_or(0);
-    for seed in first..first + crate::env_number("SEEDS").unwrap_or(3) {
+    for seed in testkit::selected_seeds(3) {
         println!("seed {seed}");
         let (pair, relay) = Relay::start(seed);
         relay.tampering.replace(Tampering::Noise(2 + seed % 3 * 4));

@@ -204,8 +204,7 @@ fn empty_responses_never_complete_a_promotion() {
 #[test]
 #[ignore = "long"]
 fn random_transactions_with_gaps_survive_crashes_and_empty_responses() {
-    let first = crate::env_number("SEED").unwrap_or(0);
-    for seed in first..first + crate::env_number("SEEDS").unwrap_or(3) {
+    for seed in testkit::selected_seeds(3) {
         println!("seed {seed}");
         let (pair, relay) = start(seed, &[]);
         let Pair { source, mirror, world } = &pair;

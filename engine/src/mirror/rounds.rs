@@ -290,7 +290,8 @@ impl Rounds {
         let is_finished = mirror.is_final && image.mirrors.topics_of(&runner.name).all(|(_, it)| it.phase.is_sealed());
         let mut acl_problem = None;
         if mirror.settings.copies_acls && !is_finished && survey.trust == Trust::Everything {
-            acl_problem = Box::pin(acls::copy(&runner, &mut self.brokers, &term)).await.err().as_ref().map(describe);
+            let copied = Box::pin(acls::copy(&runner, &mut self.brokers, &term, survey.vanished.as_deref())).await;
+            acl_problem = copied.err().as_ref().map(describe);
             problems.extend(acl_problem.clone());
         }
         self.brokers.is_pinned = false;

@@ -187,17 +187,24 @@ pub(super) async fn check_direction(mirroring: &Mirroring, brokers: &mut SourceB
 }
 
 /// Makes the mirror's ACLs match the source's. No intermediate state allows more than the first and the last together.
+/// While a topic has `vanished` from the source, copies only the changes that restrict access (M26).
 ///
 /// # Errors
 /// If an ACL is not in force here. The revocations are still copied if a denial cannot be.
-pub(super) async fn copy(runner: &Runner, brokers: &mut SourceBrokers, term: &Term) -> Result<()> {
+pub(super) async fn copy(
+    runner: &Runner,
+    brokers: &mut SourceBrokers,
+    term: &Term,
+    vanished: Option<&str>,
+) -> Result<()> {
     let mirroring = &runner.mirroring;
     check_direction(mirroring, brokers).await?;
     let mut source = SourceAcls::read(mirroring, brokers, true).await?;
     let image = mirroring.image();
     let yield_budget = YieldBudget::new(mirroring.io());
     yield_budget.spend(source.0.len() + image.acls.len()).await;
-    let adds_allows = source.first_obstacle(&image).is_none_or(|(acl, _)| acl.rule.permission == Permission::Allow);
+    let adds_allows = vanished.is_none()
+        && source.first_obstacle(&image).is_none_or(|(acl, _)| acl.rule.permission == Permission::Allow);
     // The substitutes that keep resources closed between the removal of an Allow and the addition of its successor.
     let mut guards = BTreeSet::new();
     if image.broker_values(&mirroring.core.config().settings).boolean("allow.everyone.if.no.acl.found") {
@@ -245,6 +252,21 @@ pub(super) async fn copy(runner: &Runner, brokers: &mut SourceBrokers, term: &Te
     if adds_allows {
         change(true, Permission::Allow).await?;
         change(false, Permission::Deny).await?;
+    }
+    if let Some(topic) = vanished {
+        // The guards stay. A later round removes them with the other denials that the source does not have.
+        yield_budget.spend(source.0.len() + image.mirrors.acls.size()).await;
+        let withholds_allow =
+            source.0.iter().any(|acl| acl.rule.permission == Permission::Allow && !image.acls.contains(acl));
+        let keeps_denial = image.mirrors.acls.iter().any(|(acl, owner)| {
+            *owner == runner.name && acl.rule.permission == Permission::Deny && !source.0.contains(acl)
+        });
+        ensure!(
+            guards.is_empty() && !withholds_allow && !keeps_denial,
+            "no ACL change that widens access is copied, because the source no longer shows the copied topic {topic} \
+             and may have been restored; if its state is right, delete or `resync` the copy, or add it to \
+             --exclude-topics"
+        );
     }
     submit(runner, term, false, &Vec::from_iter(&guards)).await?;
     source.check_enforceable(mirroring)

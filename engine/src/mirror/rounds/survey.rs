@@ -21,6 +21,7 @@ use engine_storage::shard::message::MirrorProgress;
 use wire::protocol::Uuid;
 
 use super::brokers::{Lookup, SourceBrokers};
+use super::topics::LOST_SOURCE;
 use super::{Runner, copied_partitions};
 use crate::mirror::partition::continues;
 use crate::mirror::patterns::TopicPatterns;
@@ -53,6 +54,9 @@ pub(super) struct Survey {
     pub diverged: BTreeSet<Uuid>,
     /// The local topics that no broker of the source has.
     pub deleted: BTreeSet<Uuid>,
+    /// A selected topic that has vanished from the source while it was copied. A deletion looks like a restore from
+    /// before the topic's creation, so the source's ACLs may be old.
+    pub vanished: Option<String>,
     /// The source's high watermarks, also of partitions that the local topic does not have.
     pub ends: BTreeMap<PartitionId, i64>,
     /// The source's log start offsets above 0.
@@ -128,7 +132,12 @@ impl Surveyor {
                 Some(Err(_)) => drop(survey.unchecked.insert(id)),
                 found => {
                     absent.extend(found.is_none().then_some(topic.name.as_str()));
-                    lost = lost.or((!patterns.waives(&topic.name)).then_some(&topic.name));
+                    if !patterns.waives(&topic.name) {
+                        lost = lost.or(Some(&topic.name));
+                        if !mirrored.phase.is_sealed() || has_stop(&image, id, &LOST_SOURCE) {
+                            survey.vanished.get_or_insert_with(|| topic.name.clone());
+                        }
+                    }
                 }
             }
             // The failover of one topic keeps its records. It does not accept the source's ACLs and configs.

@@ -22,7 +22,7 @@ use crate::mirror::source::{SourceMetadata, TopicMetadata, describe};
 pub(super) const MAX_TOPICS_PER_REQUEST: usize = 100;
 /// The most existing topics whose configs one round reads. The following rounds read the others.
 const MAX_REFRESHED_TOPICS: usize = 1_000;
-const LOST_SOURCE: [StopReason; 2] = [StopReason::TopicDeleted, StopReason::TopicRecreated];
+pub(super) const LOST_SOURCE: [StopReason; 2] = [StopReason::TopicDeleted, StopReason::TopicRecreated];
 
 /// Returns for each of the topics `names` its configs, or the reason why they are unknown.
 pub(super) async fn read_configs(

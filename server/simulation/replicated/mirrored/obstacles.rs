@@ -374,6 +374,40 @@ fn a_source_stays_damaged_after_the_failover_of_one_topic() {
 }
 
 #[test]
+fn a_source_that_has_lost_a_whole_topic_widens_no_access() {
+    let pair = Pair::with_authorizers(1, 1);
+    pair.source.create_topic(OUTPUT, &[1], &[]);
+    pair.source.add_acl(allow("User:revoked"));
+    pair.source.back_up();
+    pair.source.delete_acl(allow("User:revoked"));
+    pair.source.create_topic(TOPIC, &[1], &[]);
+    mirror_a_denial(&pair);
+    pair.source.lose_history(true);
+    pair.mirror.wait_for_problem("widens access");
+    assert_eq!(Vec::from_iter(pair.mirror.acls()), [deny("User:former", "*")]);
+    pair.mirror.try_exclude(TOPIC).expect("the cluster has level 2");
+    pair.world.run_for(ms(15_000));
+    assert_eq!(Vec::from_iter(pair.mirror.acls()), [allow("User:revoked")]);
+}
+
+#[test]
+fn the_copy_of_a_deleted_topic_stays_closed_without_its_acls() {
+    let pair = pair_that_is_open_by_default();
+    pair.source.create_topic(OUTPUT, &[1], &[]);
+    pair.source.add_acl(allow("User:reader"));
+    pair.mirror.create_mirror(with_acls());
+    pair.mirror.sync();
+    pair.mirror.sync();
+    pair.source.delete_topic();
+    pair.source.delete_acl(allow("User:reader"));
+    pair.world.run_for(ms(15_000));
+    assert_eq!(Vec::from_iter(pair.mirror.acls()), [deny("User:corelog-mirror-substitute", "*")]);
+    pair.mirror.delete_topic();
+    pair.world.run_for(ms(15_000));
+    assert!(pair.mirror.acls().is_empty(), "the substitute outlasts the copy");
+}
+
+#[test]
 fn a_return_counts_the_records_that_the_standby_has_deleted() {
     let pair = Pair::in_sync(&[]);
     pair.mirror.fail_over();

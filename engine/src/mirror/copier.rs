@@ -114,8 +114,8 @@ pub(super) struct Copier {
     pub shared: Arc<SharedMirror>,
     /// The mirror's `--rate`, in bytes per second.
     pub rate: Cell<Option<u64>>,
-    /// True if the mirror has `--groups`.
-    pub copies_offsets: Cell<bool>,
+    /// True if any partition of the mirror has stopped because the source has another history (M26).
+    pub has_diverged: Cell<bool>,
     pub fetch_size: FetchSize,
     /// Rises whenever partitions are cancelled.
     pub cancellations: Cell<u64>,
@@ -136,7 +136,7 @@ impl Copier {
             source: Source::new(mirroring, name, Some(&mirror.source_cluster_id)),
             shared: mirroring.node.of(name),
             rate: Cell::default(),
-            copies_offsets: Cell::default(),
+            has_diverged: Cell::default(),
             fetch_size: FetchSize::default(),
             cancellations: Cell::default(),
             assigned: RefCell::default(),
@@ -150,9 +150,9 @@ impl Copier {
         copier
     }
 
-    pub(super) fn configure(&self, settings: &MirrorSettings) {
+    pub(super) fn configure(&self, settings: &MirrorSettings, has_diverged: bool) {
         self.rate.set(settings.rate);
-        self.copies_offsets.set(settings.groups.is_some());
+        self.has_diverged.set(has_diverged);
     }
 
     /// Cancels the partitions that `assignments` does not have in the same epoch, and begins to copy the new ones.

@@ -330,10 +330,13 @@ impl Link {
         let required_start = partition.copy.required_start(mirroring.image().mirrors.position(at.id));
         // At level 1, the links between brokers cannot carry the release of a start.
         let can_wait = !log.is_short_of_space && features::version(&mirroring.image()) >= Version::V2;
-        let released = match self.copier.copies_offsets.get() && can_wait {
+        let released = match can_wait {
             true => partition.report.released_start.get().max(required_start).max(log.start),
             false => source_start,
         };
+        if self.copier.has_diverged.get() {
+            partition.start_hold.restart();
+        }
         let wanted_start = partition.start_hold.allowed_start(self.io.coarse_now(), source_start, released);
         if wanted_start.min(log.committed_end) > log.start {
             self.shard.delete_mirrored(at, wanted_start.min(log.committed_end), false).await?;

@@ -1,7 +1,8 @@
-//! Delays the log start offset of a copy until the group offsets have followed it (M6).
+//! Delays the log start offset of a copy until a round has released it (M6).
 //!
 //! An application may delete its input as soon as it has committed it, as Kafka Streams does. If the copy followed at
-//! once, a failover could leave the group before the log start, with neither that input nor its output.
+//! once, a failover could leave the group before the log start, with neither that input nor its output. A restored
+//! source may also delete records by an outdated retention (M26).
 
 use std::time::Duration;
 
@@ -19,6 +20,11 @@ pub(super) struct StartHold {
 }
 
 impl StartHold {
+    /// Starts the time limit again.
+    pub(super) fn restart(&mut self) {
+        self.waiting = None;
+    }
+
     /// Returns how far the log start may advance, if the source's is `wanted` and no group needs those below
     /// `released`.
     pub(super) fn allowed_start(&mut self, now: Instant, wanted: i64, released: i64) -> i64 {
@@ -48,5 +54,7 @@ mod tests {
         assert_eq!(hold.allowed_start(began + MAX_HOLD / 2, 50, 35), 35);
         assert_eq!(hold.allowed_start(began + MAX_HOLD, 60, 35), 40);
         assert_eq!(hold.allowed_start(began + 2 * MAX_HOLD, 70, 35), 60);
+        hold.restart();
+        assert_eq!(hold.allowed_start(began + 3 * MAX_HOLD, 80, 35), 60);
     }
 }

@@ -30,7 +30,7 @@ mod source;
 mod updates;
 
 use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::{Rc, Weak};
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -41,6 +41,7 @@ use api::{MirrorStatus, TopicStatus};
 use copier::{Assignment, Copier};
 use engine_client::security::Security;
 use engine_metadata::metadata::image::Topic;
+use engine_metadata::metadata::mirrors::StopReason;
 use engine_metadata::metadata::{MetadataImage, is_internal};
 use engine_runtime::io::{Class, Io, SharedRateLimiter, YieldBudget};
 use engine_storage::log::PartitionId;
@@ -234,10 +235,14 @@ impl Supervisor {
         });
         let mut copied: BTreeMap<&str, BTreeMap<PartitionId, Assignment<'_>>> = BTreeMap::new();
         let mut sealed = Vec::new();
+        let mut diverged: BTreeSet<&str> = BTreeSet::new();
         let yield_budget = YieldBudget::new(io);
         for (&topic_id, mirrored) in &image.mirrors.topics {
             let topic = &image.topics[&topic_id];
             yield_budget.spend(1 + topic.partitions.len() / 16).await;
+            if rounds::has_stop(image, topic_id, &[StopReason::Diverged]) {
+                diverged.extend(mirrored.mirror.as_deref());
+            }
             for (partition, state) in (0..).zip(&topic.partitions) {
                 if state.leader != mirroring.core.config().node_id || mirroring.core.shard_of_state(state) != io.core()
                 {
@@ -261,7 +266,7 @@ impl Supervisor {
         for (name, mirror) in image.mirrors.all.iter().filter(|(_, mirror)| !mirror.settings.is_paused) {
             let Some(assignments) = copied.remove(name.as_str()) else { continue };
             let copier = self.copiers.remove(&mirror.id).unwrap_or_else(|| Copier::start(&mirroring, name, mirror));
-            copier.configure(&mirror.settings);
+            copier.configure(&mirror.settings, diverged.contains(name.as_str()));
             copier.assign(&assignments);
             copiers.insert(mirror.id, copier);
         }

@@ -35,6 +35,7 @@ use engine_runtime::io::{Class, Instant};
 use engine_storage::log::PartitionId;
 use offsets::{CompletedRound, PendingRound, SourceOffsets};
 use promotion::{Prerequisites, Promotion};
+pub(super) use survey::has_stop;
 use survey::{Survey, Surveyor, Trust};
 use wire::protocol::{ApiError, Uuid};
 
@@ -103,7 +104,7 @@ struct Findings {
     completed: Option<CompletedRound>,
     /// The last round whose group offsets have been stored, or that had none.
     offsets_round: (u32, u32),
-    /// See [`PendingRound::starts`]. They are those of the last completed round.
+    /// See [`PendingRound::starts`]. They are those of the last completed round, if the mirror copies groups.
     released_starts: Rc<BTreeMap<PartitionId, i64>>,
     promotion_wait: Option<String>,
 }
@@ -309,9 +310,13 @@ impl Rounds {
                 .extend(barrier.obstacle.iter().map(|clause| format!("no group offsets are copied, because {clause}")));
         }
         runner.findings.borrow_mut().publish(&facts, asked_at, &mut barrier);
-        let starts = self.starts.clone();
+        let mut starts = self.starts.clone();
         if survey.damage.is_none() {
             self.starts = Rc::new(std::mem::take(&mut survey.starts));
+        }
+        if mirror.settings.groups.is_none() && survey.trust == Trust::Everything {
+            starts = self.starts.clone();
+            runner.findings.borrow_mut().released_starts = starts.clone();
         }
         if let Some(offsets) = offsets.filter(|_| survey.damage.is_none()) {
             let mut findings = runner.findings.borrow_mut();

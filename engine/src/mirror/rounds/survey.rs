@@ -66,7 +66,7 @@ pub(super) struct Survey {
 }
 
 /// Returns true if a partition of the topic has stopped for one of these reasons.
-pub(super) fn has_stop(image: &MetadataImage, topic_id: Uuid, reasons: &[StopReason]) -> bool {
+pub(in crate::mirror) fn has_stop(image: &MetadataImage, topic_id: Uuid, reasons: &[StopReason]) -> bool {
     let mut stops = image.mirrors.positions_of(topic_id).filter_map(|(_, position)| position.stop.as_ref());
     stops.any(|stop| reasons.contains(&stop.reason))
 }

@@ -407,6 +407,35 @@ fn the_copy_of_a_deleted_topic_stays_closed_without_its_acls() {
     assert!(pair.mirror.acls().is_empty(), "the substitute outlasts the copy");
 }
 
+/// Checks that a damaged source trims no copy for `seconds`, and does so once the operator has accepted its state.
+fn check_start_of_damaged_source(settings: MirrorSettings, seconds: u64) {
+    let pair = Pair::start(1, 1);
+    [TOPIC, OUTPUT].into_iter().for_each(|topic| pair.source.create_topic(topic, &[1], &[]));
+    pair.source.produce(10);
+    pair.source.back_up();
+    pair.source.produce_to(OUTPUT, 5, 10);
+    pair.mirror.create_mirror(settings);
+    [TOPIC, OUTPUT].into_iter().for_each(|topic| pair.assert_equal(topic));
+    pair.source.lose_history(true);
+    assert_eq!(pair.source.delete_records(6), ErrorCode::None);
+    pair.source.produce(1);
+    pair.world.run_for(ms(1_000 * seconds));
+    assert_eq!(pair.mirror.offsets(TOPIC), 0..11);
+    pair.mirror.try_exclude(OUTPUT).expect("the cluster has level 2");
+    pair.assert_equal(TOPIC);
+}
+
+#[test]
+fn a_damaged_source_trims_no_copy() {
+    check_start_of_damaged_source(MirrorSettings { groups: None, ..settings(".*") }, 45);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_damaged_source_trims_no_copy_after_the_time_limit() {
+    check_start_of_damaged_source(settings(".*"), 32 * 60);
+}
+
 #[test]
 fn a_return_counts_the_records_that_the_standby_has_deleted() {
     let pair = Pair::in_sync(&[]);

@@ -89,6 +89,8 @@ struct Findings {
     ignored_topics: BTreeMap<String, Rc<str>>,
     /// The source's last known high watermarks, each with the time of its request.
     source_ends: BTreeMap<PartitionId, (i64, Instant)>,
+    /// See [`Survey::starts`].
+    source_starts: BTreeMap<PartitionId, i64>,
     /// The source's last known number of partitions, by the id of the local topic. It is 0 after a proven deletion.
     source_partitions: BTreeMap<Uuid, usize>,
     /// The local topics whose history the source does not continue.
@@ -203,7 +205,7 @@ struct Rounds {
     topics: topics::TopicCopier,
     groups: offsets::GroupReader,
     surveyor: Surveyor,
-    /// See [`Survey::starts`]. They are from the last round that has found an undamaged source.
+    /// The [`Survey::starts`] above 0, from the last round that has found an undamaged source.
     starts: Rc<BTreeMap<PartitionId, i64>>,
     promotion: Promotion,
 }
@@ -312,6 +314,7 @@ impl Rounds {
         runner.findings.borrow_mut().publish(&facts, asked_at, &mut barrier);
         let mut starts = self.starts.clone();
         if survey.damage.is_none() {
+            survey.starts.retain(|_, start| *start > 0);
             self.starts = Rc::new(std::mem::take(&mut survey.starts));
         }
         if mirror.settings.groups.is_none() && survey.trust == Trust::Everything {
@@ -400,6 +403,7 @@ impl Findings {
                 None => _ = self.source_partitions.remove(&id),
             }
         }
+        self.source_starts.clone_from(&survey.starts);
         self.diverged.clone_from(&survey.diverged);
         self.ignored_topics.clone_from(&topics.ignored);
         self.released = std::mem::take(&mut barrier.released);

@@ -18,6 +18,7 @@ use wire::protocol::Uuid;
 
 use super::barrier::ends_of;
 use super::offsets::Waiting;
+use super::survey::has_deleted_records;
 use super::{Listed, Runner, copied_partitions};
 use crate::mirror::Snapshot;
 use crate::mirror::api::{MAX_LISTED, MirrorStatus, PartitionStatus, State, TopicStatus};
@@ -30,6 +31,9 @@ const LOG_DELAY: Duration = Duration::from_secs(10);
 /// The memory that the rounds and the status need for one partition, and for one topic besides its name, in bytes.
 const PARTITION_BYTES: usize = 900;
 const TOPIC_BYTES: usize = 300;
+/// The problem of a partition that has failed over without its oldest records. A promotion waits for them instead.
+const TRIMMED: &str = "this cluster has deleted old records that the source still has; if you need them, save them \
+                       there before `attach` or `resync`";
 
 /// The memory of earlier statuses.
 pub(super) struct Reporter {
@@ -162,6 +166,10 @@ impl Reporter {
             true => !of_round.is_some_and(|(_, at)| is_current(runner, topic, at)),
             false => !is_recent,
         };
+        let source_start = runner.findings.borrow().source_starts.get(&id).copied();
+        let copied_start = progress.zip(cut).map(|(it, cut)| it.start.min(cut.offset));
+        let is_trimmed = matches!(topic.phase, Phase::Sealed { is_failover: true, .. })
+            && copied_start.zip(source_start).is_some_and(|(own, source)| has_deleted_records(image, id, own, source));
         let partition = PartitionStatus {
             partition: id.partition,
             state,
@@ -178,6 +186,7 @@ impl Reporter {
             cut: cut.map(|cut| cut.offset),
             stop: position.stop.clone().filter(|_| state == State::Stopped),
             problem: match progress {
+                _ if is_trimmed => Some(TRIMMED.to_owned()),
                 _ if matches!(state, State::Stopped | State::Writable) => None,
                 Some(progress) => progress.problem.clone(),
                 None => image

@@ -59,7 +59,7 @@ pub(super) struct Survey {
     pub vanished: Option<String>,
     /// The source's high watermarks, also of partitions that the local topic does not have.
     pub ends: BTreeMap<PartitionId, i64>,
-    /// The source's log start offsets above 0.
+    /// The source's log start offsets.
     pub starts: BTreeMap<PartitionId, i64>,
     /// The local topics with a partition that could not be compared with the source.
     pub unchecked: BTreeSet<Uuid>,
@@ -195,7 +195,7 @@ async fn compare(
     problems: &mut Vec<String>,
 ) {
     let (ends, error) = brokers.list_offsets(lookups, LATEST, false).await;
-    let (mut starts, _) = brokers.list_offsets(lookups, EARLIEST, false).await;
+    let (starts, _) = brokers.list_offsets(lookups, EARLIEST, false).await;
     let is_following =
         |it: &&Lookup<'_>| image.has_partition(it.id.topic_id, it.id.partition) && image.mirrors.is_following(it.id);
     let offline = lookups.iter().filter(is_following).find(|it| !ends.contains_key(&it.id));
@@ -247,7 +247,6 @@ async fn compare(
             it.topic, it.id.partition
         )
     }));
-    starts.retain(|_, start| *start > 0);
     survey.starts = starts;
     survey.ends = ends;
 }

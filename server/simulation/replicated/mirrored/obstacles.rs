@@ -440,7 +440,9 @@ fn a_damaged_source_trims_no_copy_after_the_time_limit() {
 fn a_return_counts_the_records_that_the_standby_has_deleted() {
     let pair = Pair::in_sync(&[]);
     pair.mirror.fail_over();
+    assert_eq!(pair.mirror.wait_for("the count", |status| status.uncounted == 0).problems, [""; 0]);
     assert_eq!(pair.mirror.delete_records(4), ErrorCode::None);
+    pair.mirror.wait_for_problem("has deleted old records");
     pair.source.set_config("read.only", "true");
     let pair = pair.reversed();
     pair.mirror.create_mirror(settings(".*"));

@@ -309,8 +309,8 @@ fn render_failover_plan(report: &Report) -> String {
     let mut facts = vec![format!(
         "The source last responded at least {silence} ago. Its later records, partitions and topics are not counted."
     )];
-    if status.lag_offsets.is_some() && !status.is_source_damaged {
-        facts.push(format!("While the source is available, `corelog mirror promote {}` loses nothing.", status.name));
+    if status.lag_offsets.is_some() && status.problems.is_empty() {
+        facts.push(format!("If the source still runs, `corelog mirror promote {}` loses nothing.", status.name));
     }
     if status.settings.groups.is_some() {
         facts.push(match status.completed_round {
@@ -321,4 +321,20 @@ fn render_failover_plan(report: &Report) -> String {
     facts.extend(status::describe_acls(status).chain(status::describe_share_groups(status)));
     parts.extend([facts.join("\n"), FAILOVER_WARNINGS.to_owned()]);
     parts.join("\n\n") + "\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_plan_of_a_failover_suggests_a_promotion_only_while_the_mirror_works() {
+        let suggests_promotion = |problems: Vec<String>| {
+            let mirror = MirrorStatus { lag_offsets: Some(0), problems, ..MirrorStatus::default() };
+            let report = Report { dry_run: true, mirror, topics: Vec::new(), missing_topics: Vec::new() };
+            render_failover_plan(&report).contains("mirror promote")
+        };
+        assert!(suggests_promotion(Vec::new()));
+        assert!(!suggests_promotion(vec!["cannot connect to the source".to_owned()]));
+    }
 }

@@ -20,7 +20,8 @@ pub(crate) struct SettingsMonitor {
     /// The metadata offset of the last check.
     offset: Option<i64>,
     warnings: BTreeSet<String>,
-    /// The warnings about the ACLs at startup. A later scan of all ACLs would delay the core at every change.
+    /// The number of ACLs without an effect. Only its change causes a scan, because a scan delays the core.
+    acl_defects: usize,
     acl_warnings: Vec<String>,
 }
 
@@ -28,10 +29,12 @@ impl SettingsMonitor {
     /// Logs the warnings that are new since the last call.
     pub(crate) fn check(&mut self, broker: &Broker) {
         let image = broker.image();
-        match self.offset.replace(image.offset) {
-            Some(offset) if offset == image.offset => return,
-            Some(_) => {}
-            None => self.acl_warnings = image.acls.iter().filter_map(acl_warning).take(MAX_NAMED_ACLS).collect(),
+        if self.offset.replace(image.offset) == Some(image.offset) {
+            return;
+        }
+        if self.acl_defects != image.acls.defect_count() {
+            self.acl_defects = image.acls.defect_count();
+            self.acl_warnings = image.acls.defects().take(MAX_NAMED_ACLS).map(acl_warning).collect();
         }
         let node = LocalNode { id: broker.node_id(), security: &broker.config.security, image: &image };
         for warning in self.new_warnings(&node, broker.authorizer.is_some()) {
@@ -61,9 +64,8 @@ impl SettingsMonitor {
     }
 }
 
-fn acl_warning(acl: AclBinding) -> Option<String> {
-    let defect = Defect::find(&acl.rule.principal, &acl.rule.host)?;
-    Some(format!("the ACL \"{acl}\" has no effect, because {defect}; see `corelog acl list`, and replace or delete it"))
+fn acl_warning((acl, defect): (AclBinding, Defect)) -> String {
+    format!("the ACL \"{acl}\" has no effect, because {defect}; see `corelog acl list`, and replace or delete it")
 }
 
 #[cfg(test)]

@@ -181,7 +181,11 @@ pub enum Defect {
 impl Defect {
     /// Returns the defect of an ACL with this principal and host, if it has one.
     pub fn find(principal: &str, host: &str) -> Option<Defect> {
-        match Host::parse(host) {
+        Defect::of_parsed(principal, Host::parse(host))
+    }
+
+    fn of_parsed(principal: &str, host: Host) -> Option<Defect> {
+        match host {
             Host::MalformedRange => Some(Defect::MalformedRange),
             _ if !principal.starts_with("User:") => Some(Defect::PrincipalType),
             Host::Other => Some(Defect::NotAnAddress),
@@ -328,6 +332,7 @@ impl Client<'_> {
 pub struct Acls {
     patterns: BTreeMap<(ResourceType, PatternType), RulesByName>,
     count: usize,
+    defect_count: usize,
     /// True from level 2 of `corelog.version` on. Version 0.1.0 stores an Allow for a range without enforcing it, and
     /// the upgrade of one node must not grant access.
     pub(super) ranges_allow: bool,
@@ -346,6 +351,25 @@ impl Acls {
     /// Returns true if there are no ACLs.
     pub fn is_empty(&self) -> bool {
         self.count == 0
+    }
+
+    /// Returns the number of ACLs that have a [`Defect`].
+    pub fn defect_count(&self) -> usize {
+        self.defect_count
+    }
+
+    /// Iterates over those ACLs. It neither copies nor parses the others.
+    pub fn defects(&self) -> impl Iterator<Item = (AclBinding, Defect)> + '_ {
+        let found = self.patterns.iter().flat_map(|(&(kind, pattern), names)| {
+            names.iter().flat_map(move |(name, rules)| {
+                rules.iter().filter_map(move |(rule, host)| {
+                    let defect = Defect::of_parsed(&rule.principal, *host)?;
+                    let resource = ResourcePattern { kind, pattern, name: name.clone() };
+                    Some((AclBinding { resource, rule: rule.clone() }, defect))
+                })
+            })
+        });
+        found.take(self.defect_count)
     }
 
     /// Iterates over all ACLs, ordered by resource type, pattern type and name.
@@ -386,8 +410,11 @@ impl Acls {
         let rules = names
             .get_mut(&resource.name)
             .expect("the resource is missing from the ACL index right after it was inserted");
-        self.count +=
-            usize::from(Arc::make_mut(rules).insert(binding.rule.clone(), Host::parse(&binding.rule.host)).is_none());
+        let host = Host::parse(&binding.rule.host);
+        if Arc::make_mut(rules).insert(binding.rule.clone(), host).is_none() {
+            self.count += 1;
+            self.defect_count += usize::from(Defect::of_parsed(&binding.rule.principal, host).is_some());
+        }
     }
 
     /// Removes an ACL if it exists.
@@ -395,7 +422,10 @@ impl Acls {
         let resource = &binding.resource;
         let Some(names) = self.patterns.get_mut(&(resource.kind, resource.pattern)) else { return };
         let Some(rules) = names.get_mut(&resource.name) else { return };
-        self.count -= usize::from(Arc::make_mut(rules).remove(&binding.rule).is_some());
+        if let Some(host) = Arc::make_mut(rules).remove(&binding.rule) {
+            self.count -= 1;
+            self.defect_count -= usize::from(Defect::of_parsed(&binding.rule.principal, host).is_some());
+        }
         if rules.is_empty() {
             names.remove_mut(&resource.name);
         }

@@ -439,8 +439,23 @@ impl Session<'_> {
                 "This registry does not serve the records of {TOPIC} that are malformed, belong to a context or give an \
                  id a second schema. It has skipped {skipped}. Use force to take the topic over without them."
             ))),
+            Some(Writer::Foreign) if !is_forced => self.check_usable(&view.state).map(|()| true),
             Some(Writer::Foreign | Writer::Restore) => Ok(true),
         }
+    }
+
+    /// Checks that the schema of every version parses (G23). The results are kept, so a request that has run out of
+    /// time gets further when it is repeated.
+    fn check_usable(&self, state: &State) -> Result<(), Error> {
+        for (id, schema) in &state.schemas {
+            if state.users_of(*id).next().is_some() && self.fingerprints_of(state, schema)?.is_none() {
+                return Err(Error::not_permitted(format!(
+                    "This registry cannot parse the schema with id {id}. Run `corelog schema status` to list the \
+                     unusable schemas, or use force to take the topic over anyway."
+                )));
+            }
+        }
+        Ok(())
     }
 }
 

@@ -185,6 +185,8 @@ fn unusable_schemas_are_listed_before_a_move() {
     let planned = target.cli.run(&format!("schema import --from {} --dry-run", node.url)).expect_status(3);
     assert!(planned.stdout.contains(line), "{planned:?}");
     node.cli.fails("schema take-over", 1, line);
+    let http = crate::schema_registry::registry_of(&node.broker.log());
+    assert!(http.post("/registry/corelog/take-over", json!({})).expect(422).body.contains("with id 2."));
     assert_eq!(node.cli.json("schema status")["state"], "foreign");
     assert_eq!(node.cli.json("schema take-over --force")["unusable"][0]["id"], 2);
 }

@@ -2,7 +2,7 @@
 
 use engine_runtime::io::sim::CrashKind;
 
-use super::GrayFault::{DiskStalls, Downlink, Loss, Pauses, SlowFlush, Uplink, WrongMtu};
+use super::GrayFault::{DiskStalls, Downlink, Loss, NoLinkTo, Pauses, SlowFlush, Uplink, WrongMtu};
 use super::producer::Traffic;
 use super::rig::{Rig, Role, Setup};
 use super::{GrayFault, check_cases, seconds};
@@ -167,4 +167,23 @@ fn a_rolling_restart_keeps_the_minimum() {
 #[ignore = "nightly"]
 fn manual_a_rolling_restart_keeps_the_minimum_under_other_faults() {
     check_cases("rolling", [SlowFlush(200), PAUSES, Loss(10)], check_rolling_restart);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_shutdown_waits_for_a_degraded_node_that_is_fenced() {
+    let mut rig = start_degraded(STALLS);
+    rig.end_faults();
+    let peers = rig.peers_of(rig.sick);
+    peers.iter().for_each(|peer| rig.inject(NoLinkTo, rig.sick, &[*peer]));
+    rig.wait_for("the fencing", seconds(15), |rig| rig.image().is_fenced(rig.sick));
+    rig.run_for(seconds(1));
+    let stopping = peers[0];
+    rig.cluster.world.stop(rig.broker(stopping).broker);
+    let wait = rig.run_for(seconds(2));
+    rig.end_faults();
+    rig.wait_for("the shutdown", seconds(60), |rig| !rig.broker(stopping).is_running());
+    assert_eq!(rig.seen.isr_sizes.first(), Some(&2), "{}", rig.describe(wait.start));
+    rig.start_broker(stopping);
+    rig.finish();
 }

@@ -125,7 +125,14 @@ fn saturated_cores(cpus: &[(f64, &CoreLoad)]) -> Option<Limit> {
     let sum: f64 = cpus.iter().map(|(busy, _)| busy).sum();
     let mean = sum / cpus.len() as f64;
     if mean >= ALL_CORES_MEAN {
-        let evidence = format!("The shards kept {} {} busy.", plural(cpus.len(), "CPU"), percent(mean));
+        let mut evidence = format!("The load kept {} {} busy.", plural(cpus.len(), "broker CPU"), percent(mean));
+        if busiest.busy < ALL_CORES_MEAN {
+            evidence += &format!(
+                " {} used {} of its CPU, which also ran other threads and the kernel's I/O.",
+                capitalized(&busiest.name()),
+                percent(busiest.busy)
+            );
+        }
         let next = "Give the broker more CPUs with --cores or --shards, add brokers, or send larger batches.";
         return Some(limit(Resource::AllCores, evidence, next));
     }
@@ -345,6 +352,14 @@ mod tests {
         let link = |mb_per_s| Some(LinkLoad { interface: "eth0".into(), mb_per_s, max_mb_per_s: 125.0 });
         assert_eq!(verdict(&CALM, |it| it.link = link(118.0)), Resource::Network);
         assert_eq!(verdict(&CALM, |it| it.link = link(500.0)), Resource::InFlight);
+    }
+
+    #[test]
+    fn a_saturated_cpu_is_told_apart_from_its_shard() {
+        let mut measured = run(&[0.51]);
+        cluster(&mut measured).cores[0].cpu_busy = Some(0.98);
+        let evidence = find(&measured, true).evidence;
+        assert!(evidence.contains("98% busy") && evidence.contains("used 51% of its CPU"), "{evidence}");
     }
 
     fn lost(share: f64) -> Option<LostTime> {

@@ -206,6 +206,10 @@ impl Advice {
         if ![Resource::OfferedRate, Resource::Unknown].contains(&limit.resource) {
             reason += &format!(" The limit of \"{best}\" was {}.", limit.resource.name());
         }
+        // The heat map shows only the shards' own part of that load.
+        if limit.resource == Resource::AllCores {
+            reason += &format!(" {}", limit.evidence);
+        }
         let offered = all[0].shown().run().measured.offered_records_per_s;
         if let Some(rate) = offered.filter(|_| metric.is_rate && !comparison.has_sweeps()) {
             reason += &format!(" Some rounds fell behind {} records/s; lower --rate to compare the p99.", count(rate));

@@ -671,6 +671,8 @@ def check_chart():
         ("the chart sets", {"config": {"rack": "a"}, "rack": {"nodeLabel": "zone"}}),
         ("needs tls.enabled", {"tls": {"enabled": False}, "sasl": {"secretName": "users"}}),
         ("sasl.secretName", {"external": {"sasl": True}}),
+        ("EXTERNAL:SASL_SSL", {"external": {"sasl": True}, "sasl": {"secretName": "users"},
+                               "config": {"listener.security.protocol.map": "SSL:SSL,EXTERNAL:SSL"}}),
         ("podMonitor", {"metrics": {"alerts": {"enabled": True}}}),
         ("whole number", {"pinnedCores": True, "resources": {"limits": {"cpu": "2500m"}}}),
         ("container first", {"pinnedCores": True, "initContainers": [{"name": "first", "resources": {}}]}),

@@ -17,6 +17,12 @@
 {{- if and $external.sasl (not (.Values.sasl).secretName) }}
   {{- fail "external.sasl needs the first users in sasl.secretName" }}
 {{- end }}
+{{- with get (.Values.config | default dict) "listener.security.protocol.map" }}
+  {{- $entries := regexFindAll "\\bEXTERNAL:\\w+" (toJson . | nospace | upper) -1 }}
+  {{- if and $external.sasl (ne (join "," $entries) "EXTERNAL:SASL_SSL") }}
+    {{- fail "external.sasl needs EXTERNAL:SASL_SSL in the listener.security.protocol.map of config, or no such map" }}
+  {{- end }}
+{{- end }}
 {{- if and (.Values.metrics.alerts).enabled (not .Values.metrics.podMonitor.enabled) }}
   {{- fail "metrics.alerts.enabled needs metrics.podMonitor.enabled, because the rules select its job" }}
 {{- end }}

@@ -480,8 +480,9 @@ fn concurrent_moves_do_not_overfill_target() {
     assert_eq!([0, 1].map(|partition| broker.offset_at(partition, -1, false).offset), [60, 60]);
 }
 
-#[test]
-fn move_removes_its_old_directory_after_a_descriptor_shortage() {
+/// Delays the removal of a moved partition's directory, and returns true if the directory stays. With `is_claimed`,
+/// another topic takes the directory meanwhile.
+fn old_directory_outlasts_a_shortage(is_claimed: bool) -> bool {
     let world = Rc::new(World::new(1, Faults::none()));
     let node = world.add_node();
     let start = |dirs: &[&str]| Broker::start(world.clone(), node, config(dirs, 0), PARTITIONS, &[]);
@@ -496,10 +497,24 @@ fn move_removes_its_old_directory_after_a_descriptor_shortage() {
     broker.block_on(move |core| async move { core.request(core.shard_of(id), Request::MoveLogs(vec![(id, 1)])).await });
     world.run_for(Duration::from_secs(10));
     assert!(partitions_in(&world, node, "/two") == 1 && has_old_dir(), "the shortage must hold up only the removal");
+    if is_claimed {
+        world.put_file(node, &old_dir.join("partition.metadata"), b"version: 0\ntopic_id: eHh4eHh4eHh4eHh4eHh4eA\n");
+        world.run_for(Duration::from_secs(1));
+    }
     world.fail_path_changes(node, old_dir, None);
     world.run_for(Duration::from_secs(10));
-    assert!(!has_old_dir(), "the old directory is left behind");
     assert_all_readable(&broker, 1);
+    has_old_dir()
+}
+
+#[test]
+fn move_removes_its_old_directory_after_a_descriptor_shortage() {
+    assert!(!old_directory_outlasts_a_shortage(false), "the old directory is left behind");
+}
+
+#[test]
+fn move_keeps_an_old_directory_that_another_topic_has_claimed() {
+    assert!(old_directory_outlasts_a_shortage(true), "the directory of another topic is deleted");
 }
 
 #[cfg(feature = "planted")]

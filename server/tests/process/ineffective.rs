@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use wire::protocol::messages::api_versions::ApiVersionsRequest;
+use wire::protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
 
 use crate::broker::{Folder, await_some};
 use crate::cli::Cli;
@@ -59,6 +60,27 @@ fn commands_report_or_refuse_configs_without_effect() {
     let broker = single_broker(&folder, &[]);
     broker.await_log(&warning);
     Cli::new(broker.address).ok(&format!("cluster config delete {store} --node 0"));
+}
+
+#[test]
+fn an_acl_without_effect_is_logged_when_it_appears() {
+    let folder = Folder::new("ineffective-new-acl");
+    let broker = single_broker(&folder, &[WITH_ACLS, OPEN_BY_DEFAULT]);
+    // The first ACL may precede the node's first check.
+    for (principal, host) in [("Role:guest", "*"), ("User:guest", "example.org")] {
+        let denial = AclCreation {
+            resource_type: acl::TOPIC,
+            resource_name: "t".into(),
+            resource_pattern_type: 3,
+            principal: principal.into(),
+            host: host.into(),
+            operation: acl::DESCRIBE,
+            permission_type: 2,
+        };
+        let request = CreateAclsRequest { creations: vec![denial] };
+        Stage(broker.address).succeed(&request, 3, |response| (response.results[0].error_code, ()));
+        broker.await_log(&format!("to {principal} from {host} on Topic t"));
+    }
 }
 
 #[test]

@@ -244,6 +244,9 @@ pub async fn remove_partition_dir(io: &Io, trash: &Trash, data_dir: &Path, dir: 
 pub(in crate::shard) async fn remove_moved_dir(io: &Io, trash: &Trash, id: PartitionId, dir: &Path) -> io::Result<()> {
     const OPERATION: &str = "removing the old directory of a moved partition";
     let data_dir = dir.parent().expect("a partition directory must have a parent data directory");
+    if planted!(OldDirectoryRemovalNotRetried) {
+        return remove_partition_dir(io, trash, data_dir, dir).await;
+    }
     let to_delete = pending_delete_path(io, data_dir);
     let rename = async || -> io::Result<Option<bool>> {
         // A log without segments has never claimed its directory, so another partition may do so between two attempts.
@@ -254,7 +257,6 @@ pub(in crate::shard) async fn remove_moved_dir(io: &Io, trash: &Trash, id: Parti
     };
     let Some(is_renamed) = retry_on_exhaustion(io, OPERATION, rename).await? else { return Ok(()) };
     match is_renamed {
-        true if planted!(OldDirectoryRemovalNotRetried) => delete_renamed(io, trash, data_dir, &to_delete).await,
         true => {
             retry_on_exhaustion(io, OPERATION, async || delete_renamed(io, trash, data_dir, &to_delete).await).await
         }

@@ -84,17 +84,18 @@ fn flag_row(arg: &Arg) -> String {
 }
 
 fn command_sections(path: &str, command: &Command) -> String {
-    if command.has_subcommands() {
-        return command
-            .get_subcommands()
-            .map(|it| command_sections(&format!("{path} {}", it.get_name()), it))
-            .collect();
+    let subcommands: String =
+        command.get_subcommands().map(|it| command_sections(&format!("{path} {}", it.get_name()), it)).collect();
+    // Without a subcommand, `corelog` is the same as `corelog serve`.
+    if command.is_subcommand_required_set() || path == "corelog" {
+        return subcommands;
     }
     let about = command.get_long_about().or(command.get_about()).expect("every command has help").to_string();
     let header = table_header(&["Argument", "Default", "Description"]);
     let rows: String =
         command.get_arguments().filter(|arg| !arg.is_hide_set() && !arg.is_global_set()).map(flag_row).collect();
-    format!("\n### `{path}`\n\n{}.\n{header}{rows}", about.trim_end_matches('.'))
+    let table = if rows.is_empty() { rows } else { header + &rows };
+    format!("\n### `{path}`\n\n{}.\n{table}{subcommands}", about.trim_end_matches('.'))
 }
 
 fn setting_row(config: &reference::ConfigReference) -> String {

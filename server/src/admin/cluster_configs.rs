@@ -72,6 +72,20 @@ impl ClusterConfigs {
         let message = format!("There is no broker config {name}.{similar} See `corelog cluster config list --all`");
         Err(AdminError::new(ErrorKind::NotFound, message))
     }
+
+    /// Returns the value of the config `name` on `node`, or `None` if it is unknown. Without a value of its own,
+    /// `log.retention.ms` comes from `log.retention.minutes`, and then from `log.retention.hours`.
+    fn effective_value(&self, name: &str, node: i32) -> Option<String> {
+        let value = |name: &str| {
+            self.configs.iter().find(|it| it.name == name && it.nodes.contains(&node))?.entry.value.clone()
+        };
+        if name != "log.retention.ms" {
+            return value(name);
+        }
+        let units = [(name, 1), ("log.retention.minutes", 60_000), ("log.retention.hours", 3_600_000)];
+        let (text, unit_ms) = units.into_iter().find_map(|(name, unit_ms)| Some((value(name)?, unit_ms)))?;
+        Some(text.trim().parse::<i64>().ok()?.saturating_mul(unit_ms).to_string())
+    }
 }
 
 impl AdminClient {
@@ -129,8 +143,9 @@ impl AdminClient {
             let may_delete_records = deletions::topic_config_of(name).is_some_and(|topic_config| {
                 // The value of a node that is missing, or that omits the config, is unknown.
                 let unknown = (values.is_empty() || !current.warnings.is_empty()).then_some(None);
-                let mut old_values = values.iter().map(|it| it.entry.value.as_deref()).chain(unknown);
-                old_values.any(|old| deletions::may_delete_records(topic_config, old, value.as_deref()))
+                let mut old_values =
+                    current.nodes.iter().map(|node| current.effective_value(name, *node)).chain(unknown);
+                old_values.any(|old| deletions::may_delete_records(topic_config, old.as_deref(), value.as_deref()))
             });
             updates.push(ConfigUpdate {
                 name: name.clone(),

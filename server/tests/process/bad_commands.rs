@@ -94,6 +94,8 @@ fn a_command_that_can_delete_records_counts_them_and_asks() {
     };
     assert_eq!(Vec::from_iter(commands.iter().filter(is_silent)), [] as [&(&str, &str); 0]);
     cli.ok("topic alter t -c delete.retention.ms=1s -c retention.ms=30d");
+    // The default, from `log.retention.hours`, is shorter.
+    cli.ok("cluster config set log.retention.ms=30d");
 }
 
 #[test]

@@ -29,11 +29,11 @@ source scripts/lib/conda.sh
 export CARGO_INCREMENTAL=0 REQUIRE_IO_URING=1
 FIRST_SEED=${FIRST_SEED:-$(date +%s)000000}
 
-ALL_STEPS=(deny advisories models strict-tests release-scripts planted-bugs node-seeds log-seeds uneven-seeds cluster-seeds
-  combined-seeds mirror-seeds schema-seeds gray-matrix large-failover requests http-requests http-api fuzz faults kill9
-  kill-streams flink burrow mirror rolling mixed-cluster acl-ranges storms gray power-cut large-machines old-kernel aarch64
-  machines many-cpus no-io-uring epoll log-cleanup redpanda tiered-azure cli explain avro-compatibility workflows
-  deploy docker kubernetes soak)
+ALL_STEPS=(deny advisories models strict-tests release-scripts planted-bugs node-seeds log-seeds protocol-seeds
+  uneven-seeds cluster-seeds combined-seeds mirror-seeds schema-seeds gray-matrix large-failover requests http-requests
+  http-api fuzz faults kill9 kill-streams flink burrow mirror rolling mixed-cluster acl-ranges storms gray power-cut
+  large-machines old-kernel aarch64 machines many-cpus no-io-uring epoll log-cleanup redpanda tiered-azure cli explain
+  avro-compatibility workflows deploy docker kubernetes soak)
 
 build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
 cargo_deny() {
@@ -101,6 +101,10 @@ step_release_scripts() {
 step_planted_bugs() { cargo_test --features planted -- planted; }
 step_node_seeds() { search "${NODE_SEEDS:-1000}" --test simulation -- node_seeds::; }
 step_log_seeds() { search 130 --test integration -- logs_match_reference_model; }
+step_protocol_seeds() {
+  search 500 --test integration -- exactly_one_cluster_is_bootstrapped acknowledged_changes_survive_faults \
+    committed_records_survive_faults
+}
 step_uneven_seeds() { search 16 --test simulation -- uneven::; }
 step_cluster_seeds() { search "${CLUSTER_SEEDS:-100}" --test simulation -- cluster_seeds::; }
 step_combined_seeds() {

@@ -562,7 +562,7 @@ fn run_seed(seed: u64, runs: u64) -> u64 {
                 create_topic(&core, workload.rules).await;
                 for number in (0..CLIENTS).filter(|_| with_clients) {
                     let (io, core, workload) = (core.io().clone(), core.clone(), workload.clone());
-                    let rng = Rng::new((seed * 1_000 + run) * 1_000 + number as u64);
+                    let rng = Rng::new(seed.wrapping_mul(1_000_000).wrapping_add(run * 1_000 + number as u64));
                     let data_dirs = data_dirs(seed, run).len() as u64;
                     let client = Client { io: io.clone(), core, workload, rng, data_dirs };
                     io.spawn(Class::Foreground, client.run(number));

@@ -225,7 +225,7 @@ fn generated_http_requests_stay_within_the_memory() {
             let numbers = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
             for number in numbers.take_while(|number| *number < requests.min(first + per_start)) {
                 let operation = operations[number as usize % operations.len()];
-                let state = seed << 32 | number;
+                let state = seed.rotate_left(32) ^ number;
                 let is_deletion = operation.1 == "delete";
                 Generator { document: &document, state, bytes_left: HEAD_BYTES, is_deletion }.send(&http, operation);
                 let peak = broker.peak_heap_bytes();

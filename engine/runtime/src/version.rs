@@ -43,7 +43,7 @@ pub struct Version(pub u8);
 impl Version {
     /// The version of release 0.1.0. The frame header has its encoding in every version.
     pub const V1: Version = Version(1);
-    /// The version after release 0.1.0. `server/docs/upgrading.md` lists its additions.
+    /// The version of release 0.2.0. `server/docs/upgrading.md` lists its additions.
     pub const V2: Version = Version(2);
 
     /// The oldest version that this build can read and write.
@@ -51,7 +51,7 @@ impl Version {
     /// The newest version of this build. A node uses it unless `corelog.version.max` names another.
     pub const LATEST: Version = Version::V2;
     /// The newest version that a release has frozen.
-    pub const RELEASED: Version = Version::V1;
+    pub const RELEASED: Version = Version::V2;
 
     /// A version that exists only in test builds, so that tests can upgrade a cluster. It adds a field to every
     /// inter-node message. A node supports it only if `corelog.version.max` names it.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The checks that take too long for ci.sh. A full run takes several hours and should have the machine to itself.
 # A step that cannot run fails. `faults`, `gray`, `machines`, `deploy`, `docker`, `kubernetes` and `soak` need root,
-# and `advisories` needs github.com. `aarch64`, `deploy`, `docker`, `kubernetes`, `workflows` and `soak` need micromamba.
+# and `advisories` needs github.com. `deploy`, `docker`, `kubernetes`, `workflows` and `soak` need micromamba.
 #   scripts/nightly.sh           run all steps
 #   scripts/nightly.sh STEP...   run the named steps
 #   scripts/nightly.sh --list    list the steps

@@ -6,7 +6,6 @@
 # Environment (defaults in parentheses):
 #   BINARIES_X86_64, BINARIES_AARCH64
 #                    directory with existing static binaries of this commit, corelog and loadgen (a new build)
-#   CROSS_TOOLCHAIN  rustup or conda (rustup, if it can install the AArch64 target)
 #   OUT              output directory, which must be empty or missing (target/dist)
 #   TAG              git tag of the release, which must be vVERSION (none)
 #   PROFILE, PACKAGER, SOURCE_DATE_EPOCH  as for server/deploy/build.sh
@@ -21,7 +20,6 @@ BINARIES[aarch64]=${BINARIES_AARCH64:+$(realpath -e "$BINARIES_AARCH64")}
 cd "$ROOT"
 source scripts/lib/steps.sh
 source scripts/lib/conda.sh
-source scripts/lib/cross.sh
 source server/deploy/lib.sh
 export CARGO_TARGET_DIR OUT PROFILE=${PROFILE:-release-lto}
 VERSION=$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
@@ -37,6 +35,12 @@ check_versions() {
   done
   expect_version "the first section of $CHANGELOG" "$(awk '/^## / { print $2; exit }' $CHANGELOG)"
   [ "${TAG:-v$VERSION}" = "v$VERSION" ] || fail "the tag is '$TAG'; expected v$VERSION"
+}
+
+# enter_source_copy DIRECTORY: copies the checkout to DIRECTORY, and changes to it.
+enter_source_copy() {
+  git ls-files -z | cpio --quiet -0pdm "$1"
+  cd "$1"
 }
 
 # Runs apt-get on private lists of source and arm64 packages, from this machine's mirrors.
@@ -55,7 +59,7 @@ prepare_apt() {
   private_apt update
 }
 
-# Selects the Rust toolchain and the C library for AArch64.
+# Selects the linker and the C library for AArch64.
 prepare_cross_build() {
   local sysroot=$CARGO_TARGET_DIR/glibc-arm64-$GLIBC_VERSION
   # The cross compiler's own glibc gets no security updates, so link the arm64 build of this machine's glibc.
@@ -63,10 +67,6 @@ prepare_cross_build() {
   dpkg-deb --extract "$WORK"/libc6-dev_*.deb "$sysroot"
   export RUSTFLAGS="${RUSTFLAGS:-} -C link-arg=-B$sysroot/usr/lib/aarch64-linux-gnu"
   export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
-  if [ "${CROSS_TOOLCHAIN:-}" != conda ] && rustup target add aarch64-unknown-linux-gnu; then return; fi
-  [ "${CROSS_TOOLCHAIN:-}" != rustup ] || fail "rustup cannot install the AArch64 target"
-  echo "release.sh: building AArch64 with an older Rust and object_store; see engine/docs/building.md" >&2
-  use_conda_toolchain "$CARGO_TARGET_DIR/aarch64"
 }
 
 # build_binaries ARCH DIRECTORY: fills DIRECTORY with the binaries and the record of their inputs.
@@ -124,8 +124,6 @@ case $* in
   -h | --help) sed -n '2,/^set /{/^#/s/^# \?//p}' scripts/release.sh; exit ;;
   *) fail "unknown argument '$*'; expected --check, --notes or none" ;;
 esac
-[[ ${CROSS_TOOLCHAIN:-} =~ ^(rustup|conda)?$ ]] ||
-  fail "CROSS_TOOLCHAIN is '$CROSS_TOOLCHAIN'; expected rustup or conda"
 [[ $(uname -m) = x86_64 && -f /etc/debian_version ]] || { echo "release.sh: needs Debian on x86-64" >&2; exit 77; }
 CHANGES=$(git status --porcelain)
 [ -z "$CHANGES" ] || fail "commit or remove these files first:"$'\n'"$CHANGES"
@@ -134,6 +132,7 @@ mkdir -p "$OUT" "$CARGO_TARGET_DIR"
 install_missing aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu aarch64-linux-gnu-gcc:libc6-dev-arm64-cross \
   qemu-aarch64:qemu-user rpmbuild:rpm cpio:cpio python3:python3
 install_from_conda helm kubernetes-helm
+[ -n "${BINARIES[aarch64]}" ] || rustup target add aarch64-unknown-linux-gnu
 
 WORK=$(mktemp -d -p "$CARGO_TARGET_DIR")
 trap 'rm -rf "$WORK" "$STEP_DIR"' EXIT

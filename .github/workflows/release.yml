@@ -23,7 +23,6 @@ jobs:
       - uses: ./.github/actions/setup
       - run: scripts/release.sh
         env:
-          CROSS_TOOLCHAIN: rustup
           PACKAGER: ${{ vars.PACKAGER }}
       - run: RELEASE=target/dist scripts/check/deploy.sh lint deb tutorial rpm
       - run: scripts/release.sh --notes >target/dist/notes.md

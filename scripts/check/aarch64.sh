@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Cross-compiles the broker for AArch64 with the oldest supported Rust, runs tests under qemu-user, and checks that the
-# broker uses the CRC instruction. The last line gives the path of this test build, for scripts/chaos/power-cut.py.
+# Cross-compiles the broker for AArch64, runs tests under qemu-user, and checks that the broker uses the CRC
+# instruction. The last line gives the path of this test build, for scripts/chaos/power-cut.py.
 #   scripts/check/aarch64.sh [FILTER]   the simulation tests to run (wire::)
-# Needs micromamba, and the Debian packages gcc-aarch64-linux-gnu, libc6-dev-arm64-cross, qemu-user and cpio.
+# Needs rustup, and the Debian packages gcc-aarch64-linux-gnu, libc6-dev-arm64-cross and qemu-user.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 TRIPLE=aarch64-unknown-linux-gnu
 WORK=$(realpath -m "${CARGO_TARGET_DIR:-target}/aarch64")
 fail() { echo "FAILED: $*"; exit 1; }
 
-source scripts/lib/cross.sh
-use_conda_toolchain "$WORK"
+rustup target add "$TRIPLE"
+export CARGO_TARGET_DIR=$WORK CARGO_INCREMENTAL=0 CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
 export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_RUNNER="qemu-aarch64 -cpu neoverse-n1 -L /usr/aarch64-linux-gnu"
 # Some tests limit the CPU time of a task.
 export CPU_SLOWDOWN=20

@@ -92,7 +92,8 @@ install -D -m 644 "$DEPLOY/systemd/corelog.service" "$FILES/usr/lib/systemd/syst
 install -D -m 644 "$ROOT/LICENSE" "$SHARE/licenses/corelog/LICENSE"
 "$DEPLOY/licenses/collect.py" "$ARCH-unknown-linux-gnu" $LINKAGE >"$SHARE/licenses/corelog/THIRD-PARTY-LICENSES"
 install -D -m 644 "$ROOT/.NOTICE" "$SHARE/doc/corelog/NOTICE"
-install -m 644 "$ROOT"/server/docs/*.md "$SHARE/doc/corelog/"
+# The pages need their pictures.
+find "$ROOT/server/docs" -maxdepth 1 -type f -exec install -m 644 -t "$SHARE/doc/corelog" {} +
 install -m 644 "$ROOT/loadgen/README.md" "$SHARE/doc/corelog/loadgen.md"
 corelog man "$SHARE/man/man1"
 gzip -9n "$SHARE"/man/man1/*.1

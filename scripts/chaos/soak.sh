@@ -11,6 +11,8 @@
 #   SEED          seed for the order, targets and durations of the faults (random, and printed)
 #   LOAD          factor for the rates of the clients (1, which is about 1 MB/s)
 #   GAP_SECONDS   time from the recovery to the next fault (40). The trends need at least 30
+#   FAULTS        faults to inject once each, in this order, instead of running for HOURS: all, gray, or names from
+#                 soak/faults.py
 #   OUT           folder of the report (target/soak/DATE-TIME)
 #   TMPDIR        directory for data and logs, which are kept after a failure (/var/tmp)
 #   SOAK_CACHE    cache directory for the clients ($XDG_CACHE_HOME/corelog-soak)

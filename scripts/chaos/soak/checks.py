@@ -95,8 +95,9 @@ def trends(results):
     yield trend(results, f"resident MiB of node {long_lived}", f"rss_mib_{long_lived}", 1.05, 4)
     yield trend(results, f"descriptors of node {long_lived}", f"descriptors_{long_lived}", 1.05, 16)
     yield trend(results, f"open deleted files of node {long_lived}", f"deleted_files_{long_lived}", 1, 1)
-    for node in (*NODES, MIRROR):
-        yield trend(results, f"MiB of state of node {node}", f"state_mib_{node}", 1.1, 4)
+    # State follows the leaderships, which a rebalance moves for good. The slow reader alone holds about 4 MiB.
+    yield trend(results, "MiB of state of the three nodes", "cluster_state_mib", 1.1, 4)
+    yield trend(results, "MiB of state of the mirror", f"state_mib_{MIRROR}", 1.1, 4)
     yield trend(results, "p50 produce latency in ms", "p50_ms", 1.5, 0)
     yield trend(results, "p99 produce latency in ms", "p99_ms", 1.5, 0)
     yield trend(results, "CPU time, relative to the calibration", "relative_cpu", 1.25, 0)

@@ -7,6 +7,7 @@ Only a restart shortens the hold time of a degraded node, so the long-lived node
 import itertools
 import random
 import shutil
+import sys
 from collections import Counter
 from dataclasses import dataclass
 
@@ -16,7 +17,14 @@ from namespaces import CLIENTS, LARGE_PACKETS, RANDOM_15_PERCENT, both_ways
 from network import MIRROR, NODES
 from slow_nodes import DETECTION_S, hold_s, paused, pausing
 
-GRAY_FAULTS_PER_ROUND = 2
+# The methods of `Faults` that inject a fault.
+GRAY = ("slow_flushes", "stall_disk", "pause_repeatedly", "lose_packets", "drop_large_packets", "narrow_uplink")
+OUTAGES = ("pause_node", "isolate_node", "cut_from_peers", "cut_one_way")
+OTHERS = ("kill_node", "kill_majority", "rolling_restart", "rebalance", "kill_store", "kill_mirror", "kill_streams")
+# A round takes up to 20 minutes. Two rounds have every gray fault, and fit into an hour despite long hold times.
+GRAY_FAULTS_PER_ROUND = 3
+# With short gaps, only the start of a run has calm samples, with which the gray faults are compared.
+MIN_CALM_START_S = 30
 # The soak restarts a degraded node instead of waiting for a longer hold time.
 MAX_AWAITED_HOLD_S = 60
 
@@ -30,6 +38,15 @@ class Fault:
     end_s: float = float("inf")
     # Whether `corelog explain` has missed the node with a gray fault, or has named another node.
     is_misdiagnosed: bool = False
+
+
+def select(words):
+    """Returns the names of the faults for the words of FAULTS."""
+    groups = {"all": GRAY + OUTAGES + OTHERS, "gray": GRAY}
+    groups |= {name: (name,) for name in groups["all"]}
+    if unknown := [word for word in words if word not in groups]:
+        sys.exit(f"FAULTS has the unknown fault {unknown[0]}; expected any of {', '.join(groups)}")
+    return tuple(name for word in words for name in groups[word])
 
 
 def peers(node):
@@ -50,27 +67,29 @@ class Faults:
         self.targets = self.restartable
         self.times_degraded = Counter()
 
-    def run(self, after_recovery):
-        """Injects all faults in a random order, again and again, until the time is up."""
-        outages = [self.pause_node, self.isolate_node, self.cut_from_peers, self.cut_one_way]
-        faults = [*outages, self.kill_node, self.kill_majority, self.rolling_restart, self.rebalance]
-        faults += [self.kill_store, self.kill_mirror, self.kill_streams]
-        gray = [self.slow_flushes, self.stall_disk, self.pause_repeatedly]
-        gray += [self.lose_packets, self.drop_large_packets, self.narrow_uplink]
-        gray_in_turn = itertools.cycle(self.rng.sample(gray, len(gray)))
+    def schedule(self):
+        """Yields the name of each fault and its possible targets: all faults in a random order, again and again."""
+        gray_in_turn = itertools.cycle(self.rng.sample(GRAY, len(GRAY)))
         while True:
-            of_long_lived = self.rng.choice(outages)
-            of_round = [*faults, *itertools.islice(gray_in_turn, GRAY_FAULTS_PER_ROUND)]
-            for fault in self.rng.sample(of_round, len(of_round)):
-                self.monitor.sleep(self.options.gap_s)
-                if self.monitor.now() >= self.options.seconds:
-                    return
-                # The controller can name a node some seconds after the recovery from the previous fault.
-                self.wait_until_healthy()
-                self.targets = [self.options.long_lived] if fault == of_long_lived else self.restartable
-                fault()
-                self.recover()
-                after_recovery()
+            of_long_lived = self.rng.choice(OUTAGES)
+            of_round = [*OUTAGES, *OTHERS, *itertools.islice(gray_in_turn, GRAY_FAULTS_PER_ROUND)]
+            for name in self.rng.sample(of_round, len(of_round)):
+                yield name, [self.options.long_lived] if name == of_long_lived else self.restartable
+
+    def run(self, after_recovery):
+        """Injects faults until the time is up, or until each selected fault has occurred."""
+        selected = [(name, self.restartable) for name in self.options.faults]
+        self.monitor.sleep(MIN_CALM_START_S - self.options.gap_s)
+        for name, targets in selected or self.schedule():
+            self.monitor.sleep(self.options.gap_s)
+            if not selected and self.monitor.now() >= self.options.seconds:
+                return
+            # The controller can name a node some seconds after the recovery from the previous fault.
+            self.wait_until_healthy()
+            self.targets = targets
+            getattr(self, name)()
+            self.recover()
+            after_recovery()
 
     def finale(self):
         self.kill_nodes(NODES)

@@ -143,6 +143,8 @@ class Monitor:
         with ThreadPoolExecutor() as pool:
             for node, values in zip(self.cluster.nodes, pool.map(self.sample_node, self.cluster.nodes), strict=True):
                 row |= {f"{name}_{node}": value for name, value in values.items()}
+        with contextlib.suppress(KeyError):
+            row["cluster_state_mib"] = sum(row[f"state_mib_{node}"] for node in NODES)
         row["disk_mib_store"] = size_mib(self.cluster.data("store"))
         row["disk_mib_logs"] = size_mib(self.cluster.work / "logs")
         measured = sum(it for name, it in row.items() if name.startswith("disk_mib"))

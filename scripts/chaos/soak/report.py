@@ -114,13 +114,16 @@ def write(out, results, verdicts):
     drawn = plots(options.long_lived) if results.samples else {}
     images = "\n\n".join(f"![{name} over time]({name}.svg)" for name in drawn)
     rows = "\n".join(f"| {it.name} | {it.result} | {cell(it.details)} |" for it in verdicts)
+    script = "scripts/chaos/soak.sh"
+    selected = " ".join(options.faults)
+    command = f'FAULTS="{selected}" {script}' if selected else f"{script} {options.seconds / 3600:g}"
     (out / "README.md").write_text(f"""\
 # Soak of {time.strftime("%F")}
 
 **{checks.tally(verdicts)}**, in {results.seconds / 60:.0f} minutes with {len(results.faults)} faults.
 
 ```sh
-SEED={options.seed} LOAD={options.load:g} GAP_SECONDS={options.gap_s:g} scripts/chaos/soak.sh {options.seconds / 3600:g}
+SEED={options.seed} LOAD={options.load:g} GAP_SECONDS={options.gap_s:g} {command}
 ```
 
 - Build: {results.build}.

@@ -19,13 +19,15 @@ import checks
 import report
 from brokers import eventually
 from cluster import MIRROR_NAME, SoakCluster
-from faults import Faults
+from faults import Faults, select
 from load import Load
 from monitor import Metrics, Monitor, deleted_files
 from network import MIRROR, NODES
 
 # The mirror stays connected after the clients have ended.
 MAX_REMAINING_CONNECTIONS = 10
+# Estimates the length of a run of selected faults.
+TYPICAL_FAULT_S = 45
 STOP_SIGNALS = (signal.SIGHUP, signal.SIGINT, signal.SIGTERM)
 
 
@@ -35,6 +37,8 @@ class Options:
     seed: int
     load: float
     gap_s: float
+    # The faults that replace the random schedule.
+    faults: tuple = ()
 
     @property
     def long_lived(self):
@@ -140,8 +144,11 @@ def soak(work, out, results):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("hours", type=float, nargs="?", default=2)
+    hours = parser.parse_args().hours
+    selected = select(os.environ.get("FAULTS", "").split())
     options = Options(
-        seconds=parser.parse_args().hours * 3600,
+        seconds=len(selected) * TYPICAL_FAULT_S if selected else hours * 3600,
+        faults=selected,
         seed=int(os.environ.get("SEED") or random.randrange(10**9)),
         load=float(os.environ.get("LOAD") or 1),
         gap_s=float(os.environ.get("GAP_SECONDS") or 40),

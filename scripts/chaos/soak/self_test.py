@@ -1,5 +1,6 @@
 """Shows that each check accepts a correct run, and fails on a planted fault."""
 
+import itertools
 import os
 import subprocess
 import tempfile
@@ -10,7 +11,7 @@ import checks
 from brokers import Failure
 from clients import common, compaction, schemas, transactions
 from cluster import Process
-from faults import Fault, Faults
+from faults import Fault, Faults, select
 from load import JAVA
 from monitor import deleted_files
 from network import MIRROR, NODES
@@ -91,7 +92,7 @@ def clean_results():
     of_node = {"rss_mib": 200, "peak_mib": 220, "state_mib": 20, "descriptors": 300, "downloaded_mib": 1}
     row = {f"{name}_{node}": value for name, value in of_node.items() for node in (*NODES, MIRROR)}
     row |= {"calm": 1, "p50_ms": 10, "p99_ms": 20, "relative_cpu": 20, "disk_gb": 3, "deleted_files_1": 0}
-    row |= {"p90_ms": 15, "acknowledged_per_s": 150}
+    row |= {"p90_ms": 15, "acknowledged_per_s": 150, "cluster_state_mib": 20}
     for seconds in range(60, 7200, 60):
         results.samples.append(row | {"seconds": seconds})
         for progress in results.progress.values():
@@ -110,7 +111,8 @@ class Rules(unittest.TestCase):
         for column, per_hour, name in [
             ("rss_mib_1", 20, "trend: resident MiB of node 1"),
             ("deleted_files_1", 2, "trend: open deleted files of node 1"),
-            ("state_mib_2", 8, "trend: MiB of state of node 2"),
+            ("cluster_state_mib", 8, "trend: MiB of state of the three nodes"),
+            ("state_mib_4", 8, "trend: MiB of state of the mirror"),
             ("descriptors_1", 40, "trend: descriptors of node 1"),
             ("p50_ms", 10, "trend: p50 produce latency in ms"),
             ("p99_ms", 20, "trend: p99 produce latency in ms"),
@@ -135,6 +137,12 @@ class Rules(unittest.TestCase):
         results.samples[0]["seconds"] = 40
         results.faults[checks.FAULT_KINDS.index("gray")].is_misdiagnosed = True
         self.expect(results, "gray faults: latency", "gray faults: progress", "gray faults: diagnosis")
+
+    def test_two_rounds_have_every_fault(self):
+        faults = Faults(None, None, None, clean_results().options)
+        planned = list(itertools.islice(faults.schedule(), 28))
+        self.assertEqual({getattr(faults, name).__name__ for name, _ in planned}, set(select(["all"])))
+        self.assertEqual(sum(faults.options.long_lived in targets for _, targets in planned), 2)
 
     def test_hold_time(self):
         def recover(slow_nodes, relapses, healthy_at_s):

@@ -43,8 +43,8 @@
 # scripts/bench.sh sustained [GROUP|CASE...]
 #   Runs loadgen's workloads with their consumers, and compares the results with the targets.
 #   A case is WORKLOAD[@RATE][+OPTION...], such as keyed, release-gate@20k or throughput+lz4. Without a rate, the case
-#   is saturated. The options are lz4 and zstd (compressed text), rf3 (three nodes), kill (kill -9 and restart), and a
-#   partition count such as 3000p.
+#   is saturated. The options are lz4 and zstd (compressed text), rf3 (three nodes), kill (kill -9 and restart), sick
+#   (one node of three pauses), xfs and cloud (other volumes, which need root), and a partition count such as 3000p.
 #   Groups:
 #     targets      the cases and contestants that the targets need (the default)
 #     saturated    throughput, release-gate, keyed and many-partitions
@@ -57,8 +57,9 @@
 #     java-producer
 #                  Kafka's producer tool with default settings: java-producer+1p and java-producer+12p
 #     quick-start  size of the data directory after the quick start of README.md
-#   CONTESTANTS   any of new, aged, base, kafka and disk, which is the same durable writes without a broker
+#   CONTESTANTS   any of new, aged, base, kafka, kafka-flush and disk, which is the same durable writes without a broker
 #                 ("new aged kafka disk", and base if BASE is set; with SOLO, "new")
+#   FULL_CACHE=1  fill Corelog's tail cache before each run at a fixed rate
 #   JAVA_RECORDS  records of 1 KiB in a run of java-producer (2000000)
 #   RUN_SECONDS   length of a saturated run, of which the second half counts (40)
 #   Other defaults here: ROUNDS=3, SETTLE=5, RUN_GB=40, KAFKA_VERSION=4.4.0. Disturbed runs are not repeated.
@@ -67,6 +68,14 @@
 #   Like `sustained`, and plots the produce latency of every throughput@RATE against the offered load. The default
 #   groups are curve and java-producer. Other defaults here: WARMUP_EACH=20, SECONDS_EACH=20, and no contestant aged.
 #   Installs Matplotlib with pip, once.
+#
+# ARCHIVE=FILE BASE=BINARY scripts/bench.sh published [CASE...|report]
+#   The published run of a release, beside the previous release BASE and Kafka, with its tables and its picture. Runs
+#   the cases that OUT does not have in full, or else the named ones again. `report` only rewrites the pages.
+#   Needs root, FUSE, loop devices, 16 GiB of memory and RUN_GB of disk space. Installs xfsprogs and Matplotlib.
+#   ARCHIVE       release archive with corelog and loadgen (none: BROKER and LOADGEN)
+#   RUN_SECONDS   length of every run, of which the second half counts (40)
+#   Other defaults here: RUN_GB=30, KAFKA_WARMUP=90, QUIET_WAIT=3, and those of `sustained`.
 #
 # Needs Python 3. Kafka needs a JDK, and Maven unless KAFKA_LIBS is set. The brokers are started on free ports.
 #   BROKER        Corelog binary under test (in BENCH_BIN). NEW is another name, and takes precedence
@@ -94,7 +103,7 @@
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/.." && pwd)
 export PYTHONDONTWRITEBYTECODE=1 PYTHONPATH=$ROOT/scripts/lib
-if [[ ${1:-} = sustained || ${1:-} = curve ]]; then
+if [[ ${1:-} = sustained || ${1:-} = curve || ${1:-} = published ]]; then
   mode=$1
   shift
   PYTHON=python3
@@ -104,13 +113,37 @@ if [[ ${1:-} = sustained || ${1:-} = curve ]]; then
     CONTESTANTS=${CONTESTANTS:-new kafka disk${BASE:+ base}}
     export WARMUP_EACH=${WARMUP_EACH:-20} SECONDS_EACH=${SECONDS_EACH:-20}
   fi
+  if [ "$mode" = published ]; then
+    source "$ROOT/scripts/lib/matplotlib.sh"
+    [ "$*" != report ] || exec "$PYTHON" "$ROOT/scripts/bench/published_report.py"
+    [ -n "${BASE:-}" ] || { echo "set BASE to the corelog binary of the previous release" >&2; exit 1; }
+    CONTESTANTS="new base kafka kafka-flush"
+    half=$((${RUN_SECONDS:-40} / 2))
+    export FULL_CACHE=1 WARMUP_EACH=$half SECONDS_EACH=$half
+    export RUN_GB=${RUN_GB:-30} KAFKA_WARMUP=${KAFKA_WARMUP:-90} QUIET_WAIT=${QUIET_WAIT:-3}
+    if [ -n "${ARCHIVE:-}" ]; then
+      unpacked=${XDG_CACHE_HOME:-$HOME/.cache}/corelog-bench/packaged
+      mkdir -p "$unpacked"
+      tar -xzf "$ARCHIVE" -C "$unpacked" --strip-components=3 --wildcards '*/usr/bin/corelog' '*/usr/bin/loadgen'
+      export NEW=$unpacked/corelog LOADGEN=$unpacked/loadgen
+    fi
+  fi
+  command=("$PYTHON" "$ROOT/scripts/bench/$mode.py" "$@")
+  if [[ $mode = published || $* =~ \+(xfs|cloud) ]]; then
+    if ! unshare --mount test -w /dev/fuse -a -w /dev/loop-control; then
+      echo "the cases with +xfs and +cloud need root, FUSE and loop devices" >&2
+      exit 77
+    fi
+    (source "$ROOT/scripts/lib/steps.sh" && install_missing mkfs.xfs:xfsprogs)
+    command=(unshare --mount "${command[@]}")
+  fi
   export CONTESTANTS=${CONTESTANTS:-new aged kafka disk${BASE:+ base}}
   if [[ $CONTESTANTS = *kafka* ]]; then
     KAFKA_VERSION=${KAFKA_VERSION:-4.4.0}
     source "$ROOT/scripts/lib/kafka-libs.sh"
     export KAFKA_LIBS
   fi
-  ROUNDS=${ROUNDS:-3} SETTLE=${SETTLE:-5} RUN_GB=${RUN_GB:-40} exec "$PYTHON" "$ROOT/scripts/bench/$mode.py" "$@"
+  ROUNDS=${ROUNDS:-3} SETTLE=${SETTLE:-5} RUN_GB=${RUN_GB:-40} exec "${command[@]}"
 fi
 if [ -n "${BASE:-}${AGED:-}${SOLO:-}" ]; then
   ROUNDS=${ROUNDS:-8} exec python3 "$ROOT/scripts/bench/compare_builds.py" "$@"

@@ -33,6 +33,17 @@ def threads(pid):
     return list(Path(f"/proc/{pid}/task").iterdir())
 
 
+def compiler_seconds(pid):
+    """Returns the CPU time of each compiler thread of a JVM."""
+    seconds = {}
+    for thread in threads(pid):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            name, stat = (thread / "stat").read_text().rsplit(")", 1)
+            if "CompilerThre" in name:
+                seconds[thread] = sum(map(int, stat.split()[11:13])) / os.sysconf("SC_CLK_TCK")
+    return seconds
+
+
 @functools.cache
 def tracepoint_id(name):
     """Returns a tracepoint's number, or None. If tracefs is not mounted, mounts it in a private namespace."""
@@ -134,4 +145,5 @@ class DiskCounters:
         if self.stat.exists():
             numbers = [int(word) for word in self.stat.read_text().split()]
             totals.update(device_written=numbers[6] * 512, device_flushes=numbers[15])
+            totals.update(device_operations=numbers[0] + numbers[4])
         return dict(totals)

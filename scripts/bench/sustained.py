@@ -3,6 +3,7 @@
 import collections
 import contextlib
 import csv
+import math
 import os
 import re
 import shutil
@@ -21,17 +22,25 @@ import counters
 import data_path
 import durable_writes
 import targets
+import volumes
 import wire
 from bench import DATA, OUT, ROUNDS
 from brokers import Failure, exit_on_sigterm, size_mib, wait_until
+from slow_nodes import pausing
 
 CONTESTANTS = os.environ["CONTESTANTS"].replace(",", " ").split()
 BASE = os.environ.get("BASE")
 RUN_SECONDS = int(os.environ.get("RUN_SECONDS", 40))
+FULL_CACHE = os.environ.get("FULL_CACHE") == "1"
 JAVA_RECORDS = int(os.environ.get("JAVA_RECORDS", 2_000_000))
 JAVA_RECORD_BYTES = 1024
 MAX_JAVA_SECONDS = 600
 MIN_FREE_BYTES = 2e9
+# The fault of +sick, which is the fault `pauses` of gray.sh.
+PAUSE_S = 1
+PAUSE_PERIOD_S = 2
+# A JVM counts as warm once its compiler threads use less than this share of a CPU.
+MAX_WARM_JIT_CORES = 0.05
 PROBE_SECONDS = min(3, RUN_SECONDS / 4)
 PROBE_WRITERS = 8
 PROBE_WRITE_BYTES = 1 << 20
@@ -55,7 +64,8 @@ GROUPS = {
 MEASURES = ["mb_per_s", "p50_ms", "p99_ms", "end_to_end_p99_ms", "cores", "cpu_s_per_gb", "written_per_byte",
             "max_written_per_byte", "device_written_per_byte", "flushes_per_mb", "outside_flushes_per_mb",
             "device_flushes_per_mb", "bypassed_share", "disk_mb_per_s", "disk_share", "restart_s", "gap_s", "data_mb",
-            "request_kib", "loadgen_cores", "others_busy"]
+            "request_kib", "loadgen_cores", "others_busy", "overloaded", "device_iops", "cache_share", "jit_cores",
+            "delayed_until_s"]
 LABELS = ["workload", "contestant", "round", "what", "started", "ok"]
 
 
@@ -63,19 +73,21 @@ class Case:
     """A loadgen workload with its rate and options, parsed from a name such as `release-gate@20k+lz4`."""
 
     def __init__(self, name):
-        match = re.fullmatch(r"([a-z-]+)(?:@(\d+k?))?((?:\+(?:lz4|zstd|rf3|kill|\d+p))*)", name)
+        match = re.fullmatch(r"([a-z-]+)(?:@(\d+k?))?((?:\+(?:lz4|zstd|rf3|kill|sick|xfs|cloud|\d+p))*)", name)
         workloads = [*SATURATED, "simple", "fan-out", "transactions", "quick-start", "java-producer"]
         if not match or match[1] not in workloads:
             sys.exit(f"unknown case {name}; expected targets, quick-start, {', '.join(GROUPS)}, or one of simple, "
                      f"fan-out, transactions, {', '.join(SATURATED)} with an optional @RATE and any of +lz4, +zstd, "
-                     "+rf3, +kill and a partition count such as +3000p")
+                     "+rf3, +kill, +sick, +xfs, +cloud and a partition count such as +3000p")
         options = match[3].split("+")
         self.name = name
         self.workload = match[1]
         self.rate = match[2]
         self.codec = next((codec for codec in ("lz4", "zstd") if codec in options), None)
         self.partitions = next((option[:-1] for option in options if option.endswith("p")), None)
-        self.nodes = 3 if "rf3" in options else 1
+        self.has_sick_node = "sick" in options
+        self.nodes = 3 if "rf3" in options or self.has_sick_node else 1
+        self.volume = next((volume for volume in ("xfs", "cloud") if volume in options), None)
         self.kills = "kill" in options
         self.records_per_s = int(self.rate.replace("k", "000")) if self.rate else 0
         self.is_on_curve = name == f"throughput@{self.rate}" and self.records_per_s > 0
@@ -87,9 +99,9 @@ class Case:
             return self.is_on_curve
         if contestant in ("new", "base"):
             return True
-        if self.kills or self.nodes > 1 or self.workload == "quick-start":
+        if self.kills or self.workload == "quick-start":
             return False
-        return contestant == "kafka" or bool(self.rate)
+        return contestant in ("kafka", "kafka-flush") or (bool(self.rate) and self.nodes == 1)
 
     def seconds(self):
         """Returns the whole seconds of the warm-up and of the measurement."""
@@ -115,14 +127,18 @@ class Results(bench.Results):
         self.rows.append({**dict.fromkeys(MEASURES), **values,
                           **dict(zip(LABELS, [case.name, contestant, number, "produce", STARTED], strict=False))})
         shown = [f"{name}={bench.cell(values[name])}" for name in MEASURES if values.get(name) is not None]
-        print(f"{case.name} {contestant} {number}:", *([] if values["ok"] else ["FAILED"]), *shown, flush=True)
         self.save()
+        outcome = [] if values["ok"] else ["OVERLOADED" if values.get("overloaded") else "FAILED"]
+        print(f"{case.name} {contestant} {number}:", *outcome, *shown, flush=True)
 
     def save(self):
-        with self.path.open("w", newline="") as file:
+        # An interruption must not cost the earlier results.
+        temporary = self.path.with_suffix(".tmp")
+        with temporary.open("w", newline="") as file:
             writer = csv.DictWriter(file, LABELS + MEASURES)
             writer.writeheader()
             writer.writerows({key: bench.cell(value) for key, value in row.items()} for row in self.rows)
+        temporary.replace(self.path)
 
     def save_medians(self):
         groups = dict.fromkeys((row["workload"], row["contestant"]) for row in self.rows)
@@ -134,10 +150,12 @@ class Results(bench.Results):
 class Disk:
     """The disk under test, which can stall for some seconds after a deletion."""
 
-    def __init__(self):
+    def __init__(self, volume):
+        self.volume = volume
         self.deleted_at = 0
 
     def note_deletion(self):
+        volumes.trim(self.volume)
         os.sync()
         self.deleted_at = time.monotonic()
 
@@ -182,16 +200,32 @@ class Disk:
         return values
 
 
-def journal_bytes(broker):
+def metric_pages(broker):
+    """Returns the metrics of each node of Corelog."""
+    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    return {node: opener.open(f"http://127.0.0.1:{node.metrics_port}/metrics", timeout=30).read().decode()
+            for node in broker.nodes if node.is_corelog}
+
+
+def journal_bytes(pages):
     """Returns the totals of Corelog's bytes that were appended to the journal and that bypassed it."""
     totals = collections.Counter()
-    opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    for node in broker.nodes:
-        if node.is_corelog:
-            text = opener.open(f"http://127.0.0.1:{node.metrics_port}/metrics", timeout=30).read().decode()
-            for name, value in re.findall(r"^corelog_journal_(appended|bypassed)_bytes_total (\S+)", text, re.M):
-                totals[name] += float(value)
+    for text in pages.values():
+        for name, value in re.findall(r"^corelog_journal_(appended|bypassed)_bytes_total (\S+)", text, re.M):
+            totals[name] += float(value)
     return totals
+
+
+def cache_share(pages):
+    """Returns the used share of the emptiest node's tail cache."""
+    pattern = r'^corelog_memory_used_bytes{class="(?:tail_cache|undrained)"} (\S+)'
+    used = lambda text: sum(map(float, re.findall(pattern, text, re.M)))
+    return min((used(text) / node.cache_bytes() for node, text in pages.items()), default=None)
+
+
+def jit_seconds(broker):
+    """Returns the CPU time of the JVMs' compiler threads."""
+    return sum(sum(counters.compiler_seconds(node.process.pid).values()) for node in broker.nodes)
 
 
 def bypassed_share(counts):
@@ -230,7 +264,8 @@ def run_loadgen(broker, case, tag, warmup, duration, on_second=lambda second: No
         options += f" --set payload=text --set compression={case.codec}"
     if case.partitions:
         options += f" --set partitionsPerTopic={case.partitions}"
-    min_free = max(MIN_FREE_BYTES, shutil.disk_usage(DATA).free - bench.RUN_GB * 1e9)
+    usage = shutil.disk_usage(DATA)
+    min_free = max(min(MIN_FREE_BYTES, usage.total / 20), usage.free - bench.RUN_GB * 1e9)
     output = ""
     is_full = False
     with subprocess.Popen([binaries.LOADGEN, "run", case.workload, "--json", path, *options.split()],
@@ -250,6 +285,32 @@ def run_loadgen(broker, case, tag, warmup, duration, on_second=lambda second: No
     return bench.read_report(path, output, **({"ok": False} if is_full else {}))
 
 
+def fill_cache(broker):
+    """Writes more than Corelog's tail cache holds. The topic remains, so the next run has to evict its records."""
+    records = math.ceil(1.2 * broker.nodes[0].cache_bytes() / 1024)
+    options = (f"--create {4 * bench.CPUS} --record-bytes 1024 --batch-bytes 65536 --connections 3 --in-flight 27 "
+               f"--warmup 0 --duration 600 --records {records} {broker.topic_options()}")
+    started = bench.loadgen(broker, "produce", f"{PREFIX}-filler", options, "filler")
+    if not bench.finish(started)["ok"]:
+        raise Failure("loadgen could not fill the cache")
+    started.path.unlink()
+
+
+def sick_node(broker):
+    """Chooses a node that is neither the active controller nor the clients' bootstrap server."""
+    topics = [{"TopicName": "__cluster_metadata", "Partitions": [{"PartitionIndex": 0}]}]
+    with contextlib.closing(wire.Client(broker.port)) as client:
+        controller = client.request("DescribeQuorum", 0, {"Topics": topics})["Topics"][0]["Partitions"][0]["LeaderId"]
+    if controller not in [node.id for node in broker.nodes]:
+        raise Failure(f"DescribeQuorum names the leader {controller}; expected one of the nodes")
+    return next(node for node in reversed(broker.nodes) if node.id != controller)
+
+
+def delayed_until_s(report):
+    """Returns the last second of a run in which the produce p99 was half of a pause or more."""
+    return max((round(row["second"]) for row in report["series"] if (row["p99_ms"] or 0) >= PAUSE_S * 500), default=0)
+
+
 def measure(broker, case, tag):
     """Returns the results of one run. The counts end with the load, because the work after it is for earlier bytes."""
     warmup, duration = case.seconds()
@@ -257,8 +318,13 @@ def measure(broker, case, tag):
     processes = [counters.Counters([node.process.pid], count_enters=False) for node in broker.nodes]
     totals = []
     nodes = []
+    cache_shares = []
+    fault = contextlib.ExitStack()
+    to_pause = [sick_node(broker)] if case.has_sick_node else []
 
     def on_second(second):
+        if to_pause:
+            fault.enter_context(pausing(to_pause.pop().process, PAUSE_S, PAUSE_PERIOD_S))
         if len(totals) == 2 or second < warmup + len(totals) * duration:
             return
         for process in processes:
@@ -266,9 +332,14 @@ def measure(broker, case, tag):
                 nodes.append(process.finish())
             else:
                 process.reset()
-        totals.append({**disk.read(), "busy": bench.machine_busy(), **journal_bytes(broker)})
+        if totals:
+            fault.close()
+        reading = {**disk.read(), "busy": bench.machine_busy(), "jit": jit_seconds(broker)}
+        pages = metric_pages(broker)
+        totals.append(reading | journal_bytes(pages))
+        cache_shares.append(cache_share(pages))
 
-    with counters.DiskCounters(DATA, journals) as disk:
+    with counters.DiskCounters(DATA, journals) as disk, fault:
         report = run_loadgen(broker, case, tag, warmup, duration, on_second)
     if len(totals) < 2 or not report.get("bytes"):
         return {"ok": False}
@@ -291,6 +362,11 @@ def measure(broker, case, tag):
         **{f"{name}_per_mb": per_mb(name) for name in ("flushes", "outside_flushes", "device_flushes")},
         "bypassed_share": bypassed_share(counts), "request_kib": report["bytes"] / report["requests"] / 1024,
         "others_busy": round(max(0.0, counts["busy"] / seconds - cores - loadgen_cores) / bench.CPUS, 2),
+        "overloaded": int(report["overloaded"] and report["failures"]["count"] == 1),
+        "device_iops": counts["device_operations"] / seconds if "device_operations" in counts else None,
+        "cache_share": cache_shares[0],
+        "jit_cores": None if broker.nodes[0].is_corelog else max(0.0, counts["jit"]) / seconds,
+        "delayed_until_s": delayed_until_s(report) if case.has_sick_node else None,
     }
 
 
@@ -305,7 +381,7 @@ def measure_java_producer(broker, case, tag):
     # Without a payload file, the tool spends most of its time generating random bytes.
     payload = DATA / "payload"
     payload.write_text(os.urandom(JAVA_RECORD_BYTES // 2).hex())
-    before = journal_bytes(broker)
+    before = journal_bytes(metric_pages(broker))
     tool = subprocess.run(
         ["java", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", f"{bench.LIBS}/*",
          "org.apache.kafka.tools.ProducerPerformance", "--bootstrap-server", f"127.0.0.1:{broker.port}",
@@ -318,8 +394,9 @@ def measure_java_producer(broker, case, tag):
     if tool.returncode or not summary:
         print(tool.stdout[-2000:], file=sys.stderr)
         return {"ok": False}
+    journal = journal_bytes(metric_pages(broker)) - before
     return {"ok": True, "mb_per_s": float(summary[1]) * JAVA_RECORD_BYTES / 1e6, "p50_ms": float(summary[2]),
-            "p99_ms": float(summary[3]), "bypassed_share": bypassed_share(journal_bytes(broker) - before)}
+            "p99_ms": float(summary[3]), "bypassed_share": bypassed_share(journal)}
 
 
 def all_answer(broker, topics):
@@ -369,35 +446,50 @@ def measure_quick_start(broker):
 
 
 def warm_up(kafka, cases):
-    """Saturates Kafka with the workloads of `cases` in turn, until a pass is at most 2% faster than the one before."""
-    names = dict.fromkeys(case.workload + (f"+{case.codec}" if case.codec else "") for case in cases)
-    names = dict.fromkeys(name.replace("java-producer", "throughput") for name in names)
+    """Runs the workloads of `cases` in turn, until a pass gains at most 2% and the compiler is nearly idle."""
+    # The cloud volume is too small for a saturated Kafka.
+    names = [case.workload + (f"+{case.codec}" if case.codec else "") for case in cases if case.volume != "cloud"]
+    # Saturation gives few and large requests, which leave the code for each request cold.
+    names += {case.workload: f"{case.workload}@{case.rate}" for case in cases if case.rate}.values()
+    names = dict.fromkeys(name.replace("java-producer", "throughput") for name in names or ["throughput@20k"])
     # Creating and deleting its partitions takes longer than a step. Each run also has a warm-up of its own.
     names = [name for name in names if not name.startswith("many-partitions")] or list(names)
     step = max(1, round(min(15, data_path.MAX_KAFKA_WARMUP) / len(names)))
-    end = time.monotonic() + data_path.MAX_KAFKA_WARMUP
+    # JVMs that share a CPU compile more slowly.
+    end = time.monotonic() + data_path.MAX_KAFKA_WARMUP * math.ceil(len(kafka.nodes) / bench.CPUS)
     rates = []
-    is_rising = lambda: len(rates) < 2 or rates[-1] > 1.02 * rates[-2]
+    is_warm = False
 
     def mb_per_s(name):
         report = run_loadgen(kafka, Case(name), "warm-up", 0, step)
-        if not report["ok"]:
-            sys.exit("kafka failed during the warm-up")
+        if not report["ok"] and not report.get("overloaded"):
+            raise Failure("kafka failed during the warm-up")
         (OUT / "raw" / "warm-up.json").unlink()
         delete_topics(kafka)
         return report["mb_per_s"]
 
-    while is_rising() and time.monotonic() < end:
-        rates.append(statistics.geometric_mean([mb_per_s(name) for name in names]))
-    print(f"kafka is {'NOT YET ' if is_rising() else ''}warm; MB/s:", *map(round, rates), flush=True)
+    while not is_warm and (begun := time.monotonic()) < end:
+        compiled = jit_seconds(kafka)
+        rates.append(statistics.geometric_mean([max(mb_per_s(name) or 0, 1e-3) for name in names]))
+        jit_cores = (jit_seconds(kafka) - compiled) / (time.monotonic() - begun)
+        is_warm = len(rates) > 1 and rates[-1] <= 1.02 * rates[-2] and jit_cores < MAX_WARM_JIT_CORES
+    print(f"kafka is {'' if is_warm else 'NOT YET '}warm; MB/s:", *map(round, rates), flush=True)
+
+
+def broker_of(contestant):
+    """The flushing Kafka differs only in a topic config, so it shares the warm JVM."""
+    return contestant.removesuffix("-flush")
 
 
 def create(name, nodes=1):
     """Returns a contestant that is not yet started."""
-    if name == "kafka":
-        # By default, every new consumer group waits for three seconds before a run.
-        return bench.Kafka(name, settings={"group.initial.rebalance.delay.ms": 0})
-    node = lambda: bench.Corelog(name, BASE) if name == "base" else bench.Corelog(name, flags=compare_builds.NEW_FLAGS)
+
+    def node():
+        if name == "kafka":
+            # By default, every new consumer group waits for three seconds before a run.
+            return bench.Kafka(name, settings={"group.initial.rebalance.delay.ms": 0})
+        return bench.Corelog(name, BASE) if name == "base" else bench.Corelog(name, flags=compare_builds.NEW_FLAGS)
+
     return bench.Replicated([node() for _ in range(nodes)]) if nodes > 1 else node()
 
 
@@ -405,25 +497,29 @@ def run_once(case, name, number, lasting, disk):
     """Measures one run and deletes its data. `lasting` has the brokers that outlive a run, by name."""
     if name == "disk":
         return disk.durable_latency(case)
-    broker = lasting.get(name) or create(name, case.nodes)
+    is_lasting = broker_of(name) in lasting
+    broker = lasting[broker_of(name)] if is_lasting else create(name, case.nodes)
+    broker.nodes[0].topic_config = "flush.messages=1" if name == "kafka-flush" else None
     tag = f"sustained-{case.name}-{name}-{number}"
     is_java = case.workload == "java-producer"
     disk.settle(0 if case.rate or is_java else case.seconds()[0])
-    with contextlib.nullcontext() if name in lasting else bench.running([broker]):
+    with contextlib.nullcontext() if is_lasting else bench.running([broker]):
         try:
             if case.workload == "quick-start":
                 values = measure_quick_start(broker)
             else:
+                if FULL_CACHE and case.rate and broker.nodes[0].is_corelog:
+                    fill_cache(broker)
                 bench.wait_for_quiet()
                 method = measure_java_producer if is_java else measure_restart if case.kills else measure
                 values = method(broker, case, tag)
         except (Failure, OSError, EOFError, subprocess.TimeoutExpired) as error:  # a broker has exited or hangs
             print(f"{tag}: {error!r}", file=sys.stderr)
             values = {"ok": False}
-        if not values["ok"]:
+        if not values["ok"] and not values.get("overloaded"):
             for node in broker.nodes:
                 shutil.copy(node.broker.log, OUT / f"{tag}-{node.id}.log")
-        if name in lasting:
+        if is_lasting:
             delete_topics(broker)
     disk.note_deletion()
     return values
@@ -434,8 +530,8 @@ Step = collections.namedtuple("Step", "case contestants rounds")
 
 def plan(words):
     """Returns the steps for the groups and cases of the command line."""
-    if unknown := set(CONTESTANTS) - {"new", "aged", "kafka", "disk", *(["base"] if BASE else [])}:
-        sys.exit(f"unknown contestant {unknown.pop()}; expected new, aged, kafka, disk, or base together with BASE")
+    if unknown := set(CONTESTANTS) - {"new", "aged", "kafka", "kafka-flush", "disk", *(["base"] if BASE else [])}:
+        sys.exit(f"unknown contestant {unknown.pop()}; expected new, aged, kafka, kafka-flush, disk, or base with BASE")
     steps = {}
     for word in words:
         cases = targets.NEEDS if word == "targets" else dict.fromkeys(GROUPS.get(word, [word]), CONTESTANTS)
@@ -449,18 +545,28 @@ def plan(words):
     return [step for step in steps.values() if step.contestants]
 
 
+def by_setup(steps):
+    """Groups the steps that can share a volume and a warm Kafka."""
+    groups = collections.defaultdict(list)
+    for step in steps:
+        groups[step.case.volume, step.case.nodes].append(step)
+    return list(groups.values())
+
+
 def run(steps, results):
-    disk = Disk()
+    """Runs one group of `by_setup`."""
+    disk = Disk(steps[0].case.volume)
     lasting = {}
     with contextlib.ExitStack() as stack:
+        volumes.mount(disk.volume, stack)
         for index, (case, contestants, rounds) in enumerate(steps):
-            cases_left = lambda name: [step.case for step in steps[index:] if name in step.contestants]
+            cases_left = lambda name: [it.case for it in steps[index:] if name in map(broker_of, it.contestants)]
             for name in ("kafka", "aged"):
                 if name in lasting and not cases_left(name):
                     lasting.pop(name).stop()
                     disk.note_deletion()
-                elif name in contestants and name not in lasting:
-                    lasting[name] = create(name)
+                elif name in map(broker_of, contestants) and name not in lasting:
+                    lasting[name] = create(name, case.nodes)
                     stack.enter_context(bench.running([lasting[name]]))
                     if name == "kafka":
                         warm_up(lasting[name], cases_left(name))
@@ -487,7 +593,8 @@ def main(words):
           *(f"{step.case.name} ({', '.join(step.contestants)})" for step in steps), sep="\n  ", flush=True)
     results = Results()
     try:
-        run(steps, results)
+        for group in by_setup(steps):
+            run(group, results)
     finally:
         shutil.rmtree(DATA, ignore_errors=True)
     results.save_medians()

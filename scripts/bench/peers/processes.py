@@ -121,11 +121,8 @@ class Meter:
         for pid in self.broker_pids:
             values["cpu_s", pid] = counters.cpu_seconds(pid)
             values["disk_read_bytes", pid] = counters.fields(f"/proc/{pid}/io")["read_bytes"]
-            for thread in counters.threads(pid):
-                with contextlib.suppress(FileNotFoundError, ProcessLookupError):
-                    name, stat = (thread / "stat").read_text().rsplit(")", 1)
-                    if "CompilerThre" in name:
-                        values["jit_cpu_s", thread] = sum(map(int, stat.split()[11:13])) / bench.TICKS
+            for thread, seconds in counters.compiler_seconds(pid).items():
+                values["jit_cpu_s", thread] = seconds
         return values
 
     def finish(self, records, record_bytes, rate):

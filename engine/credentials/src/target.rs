@@ -19,7 +19,7 @@ pub struct ClusterFlags {
     #[arg(long, short, global = true, alias = "bootstrap", value_name = "HOST:PORT,...", value_delimiter = ',')]
     #[arg(value_parser = parse_address)]
     pub bootstrap_server: Vec<String>,
-    /// Kafka client properties file with the TLS and SASL (PLAIN or SCRAM) settings. Also read from
+    /// Kafka client properties file with the TLS and SASL settings. Also read from
     /// CORELOG_COMMAND_CONFIG or the context
     #[arg(long, global = true, value_name = "FILE")]
     pub command_config: Option<PathBuf>,

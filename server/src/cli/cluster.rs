@@ -10,11 +10,9 @@ use clap::{Args, Subcommand};
 use engine::node::claim_metadata;
 use engine_control::controller::operations::api::Goal;
 use engine_control::quorum::unsafe_recovery::{self, Survivor};
-use engine_metadata::metadata::acls::Host;
 use engine_runtime::io::Io;
 use engine_runtime::version::Version;
 use serde_json::json;
-use wire::protocol::ErrorCode;
 
 use super::args::{ClientArgs, ConfirmArgs, Family};
 use super::cluster_config::{self, ConfigCommand};
@@ -196,17 +194,8 @@ fn upgrade(client: &ClientArgs, to: Option<i16>, confirm: ConfirmArgs) -> Outcom
         .ok_or("The broker does not know the feature corelog.version, so it is not a Corelog broker")?;
     // This binary may be newer than the broker. The controller then names the nodes that are too old.
     let level = to.unwrap_or(max.max(Version::LATEST.level()));
-    let mut new_grants = Vec::new();
-    if finalized < Version::V2.level() && level >= Version::V2.level() {
-        new_grants = match admin.acls() {
-            Err(error) if error.code == Some(ErrorCode::SecurityDisabled) => Vec::new(),
-            acls => Vec::from_iter(acls?),
-        };
-        new_grants.retain(|acl| acl.permission == "allow" && matches!(Host::parse(&acl.host), Host::Range(..)));
-    }
+    let new_grants = features::show_new_grants(client, &admin, finalized, level)?;
     if !new_grants.is_empty() {
-        let title = "These ACLs for address ranges have had no effect, and allow access from corelog.version 2 on:";
-        client.say(&format!("{title}\n{}\n", super::acl::render(&new_grants)));
         confirm.confirm("Upgrade the cluster, and allow this access?")?;
     }
     admin.finalize_version(level, dry_run)?;

@@ -1,13 +1,18 @@
 //! The `corelog cluster features` commands.
 
 use clap::{Args, Subcommand};
+use engine_metadata::metadata::acls::Host;
+use engine_metadata::metadata::features::CORELOG_VERSION;
+use engine_runtime::version::Version;
 use serde_json::json;
+use wire::protocol::ErrorCode;
 
 use super::args::{ClientArgs, ConfirmArgs};
 use super::outcome::{Outcome, SUCCESS};
 use super::output;
+use crate::admin::acls::Acl;
 use crate::admin::features::{Feature, FeatureChange};
-use crate::admin::values;
+use crate::admin::{AdminClient, AdminResult, values};
 
 /// The arguments of `corelog cluster features`.
 #[derive(Debug, Args)]
@@ -39,6 +44,23 @@ fn parse_level(text: &str) -> Result<(String, i16), String> {
     parsed.filter(|(_, level)| *level >= 0).ok_or("expected NAME=LEVEL, such as share.version=1".to_owned())
 }
 
+/// Prints and returns the ACLs that begin to allow access when `corelog.version` rises from level `from` to `to`.
+pub(super) fn show_new_grants(client: &ClientArgs, admin: &AdminClient, from: i16, to: i16) -> AdminResult<Vec<Acl>> {
+    if from >= Version::V2.level() || to < Version::V2.level() {
+        return Ok(Vec::new());
+    }
+    let mut grants = match admin.acls() {
+        Err(error) if error.code == Some(ErrorCode::SecurityDisabled) => Vec::new(),
+        acls => Vec::from_iter(acls?),
+    };
+    grants.retain(|acl| acl.permission == "allow" && matches!(Host::parse(&acl.host), Host::Range(..)));
+    if !grants.is_empty() {
+        let title = "These ACLs for address ranges have had no effect, and allow access from corelog.version 2 on:";
+        client.say(&format!("{title}\n{}\n", super::acl::render(&grants)));
+    }
+    Ok(grants)
+}
+
 pub(super) fn run(FeaturesArgs { command, client }: FeaturesArgs) -> Outcome {
     let admin = client.connect()?;
     let list = admin.features()?;
@@ -53,6 +75,10 @@ pub(super) fn run(FeaturesArgs { command, client }: FeaturesArgs) -> Outcome {
             return SUCCESS;
         }
     };
+    let new_grants = match changes.iter().find(|it| it.name == CORELOG_VERSION) {
+        Some(change) => show_new_grants(&client, &admin, change.from, change.to)?,
+        None => Vec::new(),
+    };
     let describe = |it: &FeatureChange| format!("{} from {} to {}", it.name, it.from, it.to);
     let described = changes.iter().map(describe).collect::<Vec<_>>().join(", and ");
     let mut text = "The features already have these levels.".to_owned();
@@ -64,6 +90,6 @@ pub(super) fn run(FeaturesArgs { command, client }: FeaturesArgs) -> Outcome {
             text = format!("Changed {described}.");
         }
     }
-    client.print(&json!({ "changes": changes, "dry_run": confirm.dry_run }), |_| text);
+    client.print(&json!({ "changes": changes, "dry_run": confirm.dry_run, "new_grants": new_grants }), |_| text);
     SUCCESS
 }

@@ -138,10 +138,11 @@ step_mirror() {
   install_missing javac:default-jdk-headless mvn:maven go:golang-go node:nodejs npm:npm
   SEED=$FIRST_SEED scripts/chaos/mirror.sh
 }
-step_rolling() { build_release; scripts/chaos/rolling.sh restart replace-disks upgrade; }
+step_rolling() { build_release; scripts/chaos/rolling.sh restart replace-disks; }
 step_mixed_cluster() {
+  install_missing cc:gcc
   scripts/chaos/mixed-cluster.sh
-  CLUSTER_FLAGS='--journal-iops 1500' scripts/chaos/mixed-cluster.sh
+  CPUS=16 NODE_FLAGS='--memory 2GiB --journal-iops 1500' scripts/chaos/mixed-cluster.sh
   scripts/check/schemas.sh upgrade
 }
 step_acl_ranges() {

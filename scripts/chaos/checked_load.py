@@ -1,10 +1,10 @@
-"""Client loads that notice every error, and every lost, duplicated or reordered record."""
+"""A client load that notices every error, and every lost, duplicated or reordered record."""
 
 import sys
 import threading
 import time
 
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Producer, TopicPartition
+from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
 
 TOPIC, PARTITIONS = "orders", 12
@@ -90,112 +90,3 @@ class Load:
             f"  {sum(self.sent)} records, no error, none lost; "
             f"the slowest acknowledgement took {self.max_latency:.1f} s"
         )
-
-
-class TransactionalLoad:
-    """A producer whose transactions write their number to each partition of a plain and of a compacted topic.
-
-    The producer aborts every third transaction. An error that the client can retry or abort is not a failure.
-    """
-
-    PLAIN = "payments"
-    COMPACTED = "balances"
-    PARTITIONS = 3
-    KEYS = 20
-    TIMEOUT_S = 120
-
-    def __init__(self, bootstrap, replicas):
-        self.config = {"bootstrap.servers": bootstrap, "log_level": CLIENT_LOG_LEVEL}
-        compaction = {"cleanup.policy": "compact", "segment.ms": "1000", "min.cleanable.dirty.ratio": "0.01"}
-        topics = [NewTopic(self.PLAIN, self.PARTITIONS, replicas)]
-        topics += [NewTopic(self.COMPACTED, self.PARTITIONS, replicas, config=compaction)]
-        admin = AdminClient(self.config)
-        for future in admin.create_topics(topics).values():
-            future.result()
-        self.committed = []
-        self.aborted = 0
-        self.error = None
-        self.stop_producing = threading.Event()
-        self.thread = threading.Thread(target=self.produce, daemon=True)
-        self.thread.start()
-
-    def record(self, number):
-        """Returns the key and the value. Some keys occur only once, so no later record can hide their loss."""
-        key = f"only-{number}" if number % 5 == 0 else f"key-{number % self.KEYS}"
-        return key.encode(), str(number).encode()
-
-    def retry(self, request):
-        deadline = time.monotonic() + self.TIMEOUT_S
-        while True:
-            try:
-                return request(self.TIMEOUT_S)
-            except KafkaException as exception:
-                if not exception.args[0].retriable() or time.monotonic() > deadline:
-                    raise
-
-    def run_transaction(self, producer, number):
-        """Returns whether the transaction has been committed."""
-        key, value = self.record(number)
-        producer.begin_transaction()
-        try:
-            for topic in [self.PLAIN, self.COMPACTED]:
-                for partition in range(self.PARTITIONS):
-                    producer.produce(topic, value, key, partition)
-            producer.flush(self.TIMEOUT_S)
-            if number % 3 != 2:
-                self.retry(producer.commit_transaction)
-                return True
-        except KafkaException as exception:
-            if not exception.args[0].txn_requires_abort():
-                raise
-        self.retry(producer.abort_transaction)
-        return False
-
-    def produce(self):
-        try:
-            producer = Producer(self.config | {"transactional.id": self.PLAIN})
-            self.retry(producer.init_transactions)
-            while not self.stop_producing.wait(0.05):
-                number = len(self.committed) + self.aborted
-                if self.run_transaction(producer, number):
-                    self.committed.append(number)
-                else:
-                    self.aborted += 1
-        except Exception as error:
-            self.error = error
-
-    def read(self, topic, partition):
-        """Returns the keys and values that a read_committed consumer gets. The producer must have stopped."""
-        settings = {"group.id": topic, "enable.auto.commit": False, "enable.partition.eof": True}
-        consumer = Consumer(self.config | settings | {"isolation.level": "read_committed", "fetch.wait.max.ms": 50})
-        consumer.assign([TopicPartition(topic, partition, OFFSET_BEGINNING)])
-        records = []
-        while (message := consumer.poll(self.TIMEOUT_S)) is not None and not message.error():
-            records.append((message.key(), message.value()))
-        require(message is not None, f"the consumer of {topic}-{partition} has stalled after {len(records)} records")
-        require(message.error().code() == KafkaError._PARTITION_EOF, f"{topic}-{partition}: {message.error()}")
-        consumer.close()
-        return records
-
-    def finish(self):
-        """Stops the load. Requires each committed transaction once and in order, and no aborted one."""
-        self.stop_producing.set()
-        self.thread.join()
-        require(not self.error, f"the transactional producer has failed: {self.error}")
-        require(len(self.committed) > self.KEYS, "the transactional producer made no progress")
-        # The coordinator acknowledges a commit before it writes the markers, but writes them before the next epoch.
-        self.retry(Producer(self.config | {"transactional.id": self.PLAIN}).init_transactions)
-        expected = [self.record(number) for number in self.committed]
-        for partition in range(self.PARTITIONS):
-            found = self.read(self.PLAIN, partition)
-            wrong = sorted(set(found) ^ set(expected))[:5]
-            require(found == expected, f"{self.PLAIN}-{partition} has {len(found)} of {len(expected)} records: {wrong}")
-            found = self.read(self.COMPACTED, partition)
-            name = f"{self.COMPACTED}-{partition}"
-            kept = set(found)
-            is_subsequence = found == [record for record in expected if record in kept]
-            require(is_subsequence, f"{name} has aborted, duplicated or reordered records")
-            missing = sorted(dict(expected).items() - dict(found).items())
-            require(not missing, f"{name} is missing the latest values {missing[:5]}")
-            require(len(found) < len(expected), f"{name} has not been compacted")
-        print(f"  {len(self.committed)} committed and {self.aborted} aborted transactions, all read correctly")

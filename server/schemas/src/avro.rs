@@ -77,6 +77,10 @@ impl Schema for AvroSchema {
         flaws::find(&self.graph)
     }
 
+    fn level_2_syntax(&self) -> Option<&'static str> {
+        self.graph.has_forward_reference.then_some("a type that is used before its definition")
+    }
+
     fn incompatibilities(&self, writer: &Self) -> Vec<Incompatibility> {
         compatibility::incompatibilities(&self.graph, &writer.graph)
     }

@@ -296,6 +296,36 @@ fn a_schema_is_found_after_its_import_was_renumbered() {
 }
 
 #[test]
+fn syntax_that_release_0_1_0_cannot_parse_waits_for_level_2() {
+    let mut registry = Registry::new(Version::V1);
+    let stored = protobuf("option (unknown) = 1; message Stored {}");
+    registry.store("stored", 1, stored.clone());
+    assert_eq!(registry.post("stored/versions", stored), Ok(1));
+    let mut importing = protobuf("import 'stored'; message A {}");
+    importing["references"] = json!([{ "name": "stored", "subject": "stored", "version": 1 }]);
+    let pattern = |text: &str| json!({ "schemaType": "JSON", "schema": json!({ "pattern": text }).to_string() });
+    let bodies = [
+        importing,
+        protobuf("syntax = 'proto3'; message A { int32 id = 1; int32 _id = 2; }"),
+        protobuf("package my-db; message A {}"),
+        protobuf("package db.2024_orders; message A {}"),
+        protobuf("option (unknown) = 1; message A {}"),
+        protobuf("import 'missing.proto'; message A {}"),
+        json!({ "schema": r#"[{"type":"array","items":"Later"},{"type":"fixed","name":"Later","size":1}]"# }),
+        pattern(r"\Qa.b\E"),
+    ];
+    assert!(registry.post("json/versions", pattern(r"[\w-.]")).is_ok());
+    let with_option = protobuf("message A { optional int32 a = 1 [(confluent.field_meta).doc = 'd']; }");
+    assert!(registry.post("protobuf/versions", with_option).is_ok());
+    for (version, error) in [(Version::V1, Some(42201)), (Version::V2, None)] {
+        registry.version = version;
+        for (number, body) in bodies.iter().enumerate() {
+            assert_eq!(registry.post(&format!("s{number}/versions"), body.clone()).err(), error, "{body}");
+        }
+    }
+}
+
+#[test]
 fn a_marked_text_matches_the_golden_file() {
     let registry = Registry::new(Version::V2);
     registry.submit("s/versions", CLIENTS[0], &order(1)).unwrap();

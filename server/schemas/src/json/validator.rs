@@ -47,17 +47,22 @@ fn library_spelling(pattern: &str) -> String {
 
 /// A regular expression in the dialect of JSON Schema, or else in that of Java.
 #[derive(Debug)]
-pub(super) struct Pattern(Validator);
+pub(super) struct Pattern {
+    validator: Validator,
+    /// True if the text is valid only in Java's dialect.
+    pub(super) is_from_java: bool,
+}
 
 impl Pattern {
     /// Returns `None` if `text` is not a supported regular expression.
     pub(super) fn new(text: &str) -> Option<Self> {
-        compile_pattern(text).map(|(validator, _)| Self(validator))
+        let (validator, spelling) = compile_pattern(text)?;
+        Some(Self { validator, is_from_java: spelling != escape_hyphens(text) })
     }
 
     /// Whether a part of `text` matches. `None` if the match was given up after too much backtracking.
     pub(super) fn matches(&self, text: &str) -> Option<bool> {
-        match self.0.validate(&Value::from(text)) {
+        match self.validator.validate(&Value::from(text)) {
             Ok(()) => Some(true),
             Err(error) => matches!(error.kind(), ValidationErrorKind::Pattern { .. }).then_some(false),
         }

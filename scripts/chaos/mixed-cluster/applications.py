@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import math
 import threading
 
 from brokers import TIMEOUT_S, wait_until
@@ -13,8 +14,8 @@ TIERED = ["remote.storage.enable=true", "segment.ms=4000", "local.retention.ms=1
 COMPACTED = ["cleanup.policy=compact", "segment.ms=3000", "min.cleanable.dirty.ratio=0.01"]
 
 
-def read(cluster, topic, isolation="read_committed"):
-    """Returns the values of each partition, which are JSON, from its start to its present end."""
+def read(cluster, topic, isolation="read_committed", enough=math.inf):
+    """Returns the values of each partition, which are JSON, from its start to its end or until it has `enough`."""
     settings = cluster.client(group_id="reader", enable_auto_commit=False, enable_partition_eof=True, check_crcs=True)
     values = [[] for _ in ALL]
     unfinished = set(ALL)
@@ -28,7 +29,7 @@ def read(cluster, topic, isolation="read_committed"):
                     unfinished.discard(message.partition())
                 else:
                     values[message.partition()].append(json.loads(message.value()))
-            return not unfinished
+            return all(len(values[partition]) >= enough for partition in unfinished)
 
         wait_until(f"the end of {topic}", has_reached_ends, interval_s=0)
     return values
@@ -85,7 +86,7 @@ class Loop(threading.Thread):
 class Stream:
     """An idempotent producer that counts in each partition, and a group that must get each number exactly once."""
 
-    RECORDS_PER_STEP = 4
+    RECORDS_PER_STEP = 10
 
     def __init__(self, topic, group, protocol="classic"):
         self.topic = topic
@@ -100,7 +101,7 @@ class Stream:
         settings = cluster.client(group_id=self.group, group_protocol=self.protocol, auto_offset_reset="earliest")
         self.consumer = Consumer(settings | {"auto.commit.interval.ms": 1000})
         self.consumer.subscribe([self.topic])
-        self.loops = [Loop(self.produce, 0.1), Loop(self.consume, 0)]
+        self.loops = [Loop(self.produce, 0.25), Loop(self.consume, 0)]
 
     def on_delivery(self, error, message):
         require(not error, f"the producer of {self.topic} got {error}")
@@ -134,7 +135,7 @@ class Stream:
 
     def verify(self, cluster, progress):
         """Requires that the stored records count without a gap, at least up to `progress`."""
-        for partition, found in enumerate(read(cluster, self.topic)):
+        for partition, found in enumerate(read(cluster, self.topic, enough=progress)):
             same_sequence(f"{self.topic}-{partition}", found, range(max(progress, len(found))))
 
 
@@ -145,11 +146,11 @@ class Transactions:
         cluster.create("payments", *TIERED)
         cluster.create("balances", *COMPACTED)
         # Consecutive names have consecutive hashes, so each node coordinates one producer.
-        self.producers = [Producer(cluster.client(transactional_id=f"writer-{it}")) for it in ALL]
+        self.producers = [Producer(cluster.client(transactional_id=f"writer-{it}", linger_ms=300)) for it in ALL]
         self.ended = [0] * PARTITIONS
         for producer in self.producers:
             producer.init_transactions(TIMEOUT_S)
-        self.loops = [Loop(lambda writer=writer: self.write(writer), 0.3) for writer in ALL]
+        self.loops = [Loop(lambda writer=writer: self.write(writer), 0.2) for writer in ALL]
 
     @staticmethod
     def key(number):
@@ -167,7 +168,9 @@ class Transactions:
         for topic in ["payments", "balances"]:
             for partition in ALL:
                 producer.produce(topic, json.dumps([writer, number]), f"{writer}-{self.key(number)}", partition)
-        producer.flush(TIMEOUT_S)
+        # An abort discards unsent records. `flush` would spin until the partitions have joined the transaction.
+        while len(producer):
+            producer.poll(0.1)
         (producer.commit_transaction if self.commits(number) else producer.abort_transaction)(TIMEOUT_S)
         self.ended[writer] += 1
 
@@ -283,16 +286,18 @@ class Access:
 class Schemas:
     """Subjects of all formats that evolve through every node, and a topic that validates ids."""
 
-    # Only the new release parses these. The old one must still serve them, and accept their ids.
-    NEW_SYNTAX = {
-        "PROTOBUF": 'syntax = "proto3"; package my-db.2024_orders; message Row { int32 id = 1; int32 _id = 2; }',
-        "AVRO": '["null",{"type":"array","items":"Later"},{"type":"fixed","name":"Later","size":1}]',
-        "JSON": json.dumps({"type": "string", "pattern": r"\Qa.b\E"}),
-    }
+    # The old release cannot parse these, so no node may accept them while a rollback is possible.
+    NEW_SYNTAX = [
+        ("PROTOBUF", 'syntax = "proto3"; message Row { int32 id = 1; int32 _id = 2; }'),
+        ("PROTOBUF", "package my-db.2024_orders; message Row {}"),
+        ("PROTOBUF", "option (unknown) = 1; message Row {}"),
+        ("PROTOBUF", 'import "missing.proto"; message Row {}'),
+        ("AVRO", '[{"type":"array","items":"Later"},{"type":"fixed","name":"Later","size":1}]'),
+        ("JSON", json.dumps({"pattern": r"\Qa.b\E"})),
+    ]
 
     def __init__(self, cluster):
-        for topic in ["typed", "protobuf"]:
-            cluster.create(topic, "confluent.value.schema.validation=true")
+        cluster.create("typed", "confluent.value.schema.validation=true")
         # The subject and the served form of each id.
         self.known = {}
 
@@ -315,13 +320,12 @@ class Schemas:
             self.register(cluster, node, "rows-value", "PROTOBUF", protobuf)
             self.register(cluster, node, "rows-key", "JSON", json.dumps({"type": "string", "maxLength": number}))
 
-    def register_new_syntax(self, cluster):
-        node_of = {release: node for node, release in cluster.releases.items()}
-        for kind, text in self.NEW_SYNTAX.items():
-            body = {"schemaType": kind, "schema": text}
-            status, _ = cluster.http(node_of["old"], "/registry/subjects/refused/versions", body)
-            same(f"the old release's status for the new {kind} syntax", status, 422)
-            self.register(cluster, node_of["new"], f"{kind.lower()}-value", kind, text)
+    def offer_new_syntax(self, cluster, is_accepted):
+        for node in cluster.nodes:
+            for number, (kind, text) in enumerate(self.NEW_SYNTAX):
+                body = {"schemaType": kind, "schema": text}
+                status, _ = cluster.http(node, f"/registry/subjects/syntax-{number}/versions", body)
+                same(f"the status of node {node} for {text}", status, 200 if is_accepted else 422)
 
     def verify(self, cluster):
         latest = {subject: (schema_id, body) for schema_id, (subject, body) in self.known.items()}
@@ -332,8 +336,6 @@ class Schemas:
                 again = json.loads(cluster.fetch(node, f"/registry/subjects/{subject}/versions", body, "app"))
                 same(f"the id of a repeated registration on node {node}", again["id"], schema_id)
         producer = Producer(cluster.client())
-        write = lambda topic, subject: send(producer, topic, latest[subject][0].to_bytes(5) + b"\0")
-        same("the results for the id of another subject", write("typed", "rows-key"), {"INVALID_RECORD"})
-        for topic in ["typed", "protobuf"]:
-            if f"{topic}-value" in latest:
-                same(f"the results for the id of {topic}", write(topic, f"{topic}-value"), {None})
+        for subject, result in {"rows-key": "INVALID_RECORD", "typed-value": None}.items():
+            value = latest[subject][0].to_bytes(5) + b"\0"
+            same(f"the results for an id of {subject}", send(producer, "typed", value), {result})

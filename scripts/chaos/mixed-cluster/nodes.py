@@ -101,7 +101,9 @@ class Nodes(Cluster):
         for node, address in addresses.items():
             command = [self.binary, "--node-id", node, "--data-dir", folder / str(node), *common]
             command += [f"--listen=SASL_PLAINTEXT://{address}", f"--http=127.0.0.1:{self.http_ports[node]}"]
-            self.nodes[node] = Broker(command, folder / f"node-{node}.log", env=ENVIRONMENT | variables)
+            # Linux divides the CPU among sessions, so the clients cannot starve a node that has its own.
+            options = {"env": ENVIRONMENT | variables, "start_new_session": True}
+            self.nodes[node] = Broker(command, folder / f"node-{node}.log", **options)
 
     def __enter__(self):
         with contextlib.ExitStack() as on_failure:

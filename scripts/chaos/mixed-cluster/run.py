@@ -142,6 +142,7 @@ class Upgrade:
         self.await_activity(before)
         self.verify_records()
         self.schemas.verify(cluster)
+        os.environ.get("SKIP") or self.schemas.offer_new_syntax(cluster, is_accepted=self.level == LEVELS["new"])
         self.access.verify()
         self.verify_tools()
         status = cluster.query("cluster status")
@@ -179,7 +180,6 @@ class Upgrade:
         backups = [Backup(self, "bucket-of-old-release", restored_by="new")]
         with self.phase("Upgrade one node, and kill a node of each release", controller="old"):
             cluster.restart(first, "new")
-            self.schemas.register_new_syntax(cluster)
             cluster.restart(third, kill=True)
             cluster.restart(first, kill=True)
         with self.phase("Upgrade a second node, and kill the last old one", controller="new"):

@@ -6,7 +6,6 @@
 #   pause ID, resume ID      send SIGSTOP or SIGCONT
 #   launch ID, restart ID    start a stopped node on its data; restart also waits until a broker is ready
 #   in-sync ID               wait until the node is in sync, so that another node can be stopped
-#   binary ID PATH [FLAG...] use another binary for the node's later starts, with flags that only this binary gets
 #   empty ID                 remove the contents of a stopped node's data directories
 #   bootstrap, controllers   print the addresses for bootstrap.servers or bootstrap.controllers
 #   ids, alive               print the ids of all brokers, or of the running ones
@@ -75,7 +74,7 @@ launch() {
     local id=$1 command pid program
     alive "$id" && return 0
     [ -f "$dir/$id/command" ] || die "there is no node $id"
-    mapfile -t command < <(cat "$dir/$id/command"; list "$id/binary-flags")
+    mapfile -t command < "$dir/$id/command"
     (net_run "$(slot "$id")" setsid "${command[@]}") </dev/null >>"$dir/$id/log" 2>&1 &
     pid=$!
     echo "$pid" > "$dir/$id/pid"
@@ -120,13 +119,6 @@ start() {
     for id in $(list all); do wait_for "$id"; done
 }
 
-set_binary() {
-    local command flag
-    mapfile -t command < "$dir/$1/command"
-    printf '%s\n' "$2" "${command[@]:1}" > "$dir/$1/command"
-    for flag in "${@:3}"; do printf '%s\n' "$flag"; done > "$dir/$1/binary-flags"
-}
-
 end() {
     local pid
     alive "$1" || return 0
@@ -163,7 +155,6 @@ case $verb in
     launch) launch "$1";;
     restart) launch "$1"; [ "$1" -ge 3000 ] || wait_for "$1";;
     in-sync) wait_for "$1" '?in-sync=1';;
-    binary) set_binary "$@";;
     empty) ! alive "$1" || die "node $1 is still running"; find "${dir:?}/$1"/data* -mindepth 1 -delete;;
     # Nothing to do: acknowledged data is always durable, so startup does not depend on a clean shutdown.
     unclean) ! alive "$1" || die "node $1 is still running";;

@@ -10,8 +10,8 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, To
 from nodes import PARTITIONS, require, same
 
 ALL = range(PARTITIONS)
-TIERED = ["remote.storage.enable=true", "segment.ms=4000", "local.retention.ms=1000"]
-COMPACTED = ["cleanup.policy=compact", "segment.ms=3000", "min.cleanable.dirty.ratio=0.01"]
+TIERED = ["remote.storage.enable=true", "segment.ms=12000", "local.retention.ms=1000"]
+COMPACTED = ["cleanup.policy=compact", "segment.ms=8000", "min.cleanable.dirty.ratio=0.01"]
 
 
 def read(cluster, topic, isolation="read_committed", enough=math.inf):
@@ -19,7 +19,7 @@ def read(cluster, topic, isolation="read_committed", enough=math.inf):
     settings = cluster.client(group_id="reader", enable_auto_commit=False, enable_partition_eof=True, check_crcs=True)
     values = [[] for _ in ALL]
     unfinished = set(ALL)
-    with contextlib.closing(Consumer(settings | {"isolation.level": isolation, "fetch.wait.max.ms": 10})) as consumer:
+    with contextlib.closing(Consumer(settings | {"isolation.level": isolation, "fetch.wait.max.ms": 50})) as consumer:
         consumer.assign([TopicPartition(topic, partition, OFFSET_BEGINNING) for partition in ALL])
 
         def has_reached_ends():
@@ -86,7 +86,7 @@ class Loop(threading.Thread):
 class Stream:
     """An idempotent producer that counts in each partition, and a group that must get each number exactly once."""
 
-    RECORDS_PER_STEP = 10
+    RECORDS_PER_STEP = 20
 
     def __init__(self, topic, group, protocol="classic"):
         self.topic = topic
@@ -101,7 +101,7 @@ class Stream:
         settings = cluster.client(group_id=self.group, group_protocol=self.protocol, auto_offset_reset="earliest")
         self.consumer = Consumer(settings | {"auto.commit.interval.ms": 1000})
         self.consumer.subscribe([self.topic])
-        self.loops = [Loop(self.produce, 0.25), Loop(self.consume, 0)]
+        self.loops = [Loop(self.produce, 0.5), Loop(self.consume, 0)]
 
     def on_delivery(self, error, message):
         require(not error, f"the producer of {self.topic} got {error}")
@@ -150,7 +150,7 @@ class Transactions:
         self.ended = [0] * PARTITIONS
         for producer in self.producers:
             producer.init_transactions(TIMEOUT_S)
-        self.loops = [Loop(lambda writer=writer: self.write(writer), 0.2) for writer in ALL]
+        self.loops = [Loop(lambda writer=writer: self.write(writer), 0.5) for writer in ALL]
 
     @staticmethod
     def key(number):
@@ -217,17 +217,17 @@ class LongTransactions:
         cluster.create("batches")
         self.cluster = cluster
         self.count = 0
-        settings = lambda name: cluster.client(transactional_id=name, transaction_timeout_ms=900_000)
-        self.producers = {name: Producer(settings(name)) for name in ["committed", "aborted"]}
         with contextlib.closing(Consumer(cluster.client(group_id="batches"))) as consumer:
             self.group = consumer.consumer_group_metadata()
-        for producer in self.producers.values():
-            producer.init_transactions(TIMEOUT_S)
 
     def begin(self):
         self.count += 1
+        # A producer of librdkafka can hang if it sends offsets again after their coordinator's restart: its issue 5511.
+        settings = lambda name: self.cluster.client(transactional_id=name, transaction_timeout_ms=900_000)
+        self.producers = {name: Producer(settings(name)) for name in ["committed", "aborted"]}
         for name, producer in self.producers.items():
             number = self.count if name == "committed" else 0
+            producer.init_transactions(TIMEOUT_S)
             producer.begin_transaction()
             same("the results of a long transaction", send(producer, "batches", str(number)), {None})
             offsets = [TopicPartition("batches", partition, number) for partition in ALL]
@@ -253,7 +253,7 @@ class Access:
         self.cluster = cluster
         self.denials = 0
         self.users = []
-        self.loop = Loop(lambda: self.intrude(cluster), 1)
+        self.loop = Loop(lambda: self.intrude(cluster), 2)
 
     def intrude(self, cluster):
         # After a denial, a client fails further records without sending them.

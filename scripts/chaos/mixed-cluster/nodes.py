@@ -31,7 +31,7 @@ SETTINGS = [
     "log.cleaner.backoff.ms=1000",
     "log.retention.check.interval.ms=1000",
     "remote.log.manager.task.interval.ms=1000",
-    "remote.backup.interval.ms=3000",
+    "remote.backup.interval.ms=8000",
 ]
 BEGAN = time.monotonic()
 
@@ -59,7 +59,7 @@ class Bucket(Broker):
         variables = {"MINIO_ROOT_USER": "corelog", "MINIO_ROOT_PASSWORD": PASSWORD}
         variables |= {"MINIO_UPDATE": "off", "MINIO_BROWSER": "off", "MINIO_CI_CD": "on"}
         command = ["minio", "server", folder, "--address", f"127.0.0.1:{self.port}"]
-        super().__init__(command, folder.with_suffix(".log"), env=ENVIRONMENT | variables)
+        super().__init__(command, folder.with_suffix(".log"), env=ENVIRONMENT | variables, start_new_session=True)
 
     def copy(self, name):
         """Returns a stopped server with the objects that would remain if the cluster were lost now."""

@@ -25,8 +25,8 @@ ACTIVITY = [
 COMMANDS = ["cluster status", "topic describe events", "group list", "txn list", "remote status", "mirror status live"]
 # Each node answers these with the help of the others.
 PAGES = ["cluster", "nodes", "topics", "groups", "lag", "mirrors", "transactions", "clients", "events"]
-# The brokers save a change of the metadata, the offsets or the schemas within ten seconds.
-BACKUP_DELAY_S = 12
+# The brokers save a change of the metadata, the offsets or the schemas within half of this time.
+BACKUP_DELAY_S = 20
 
 
 class Upgrade:
@@ -112,8 +112,8 @@ class Upgrade:
             stream.verify(self.cluster, progress[stream])
         self.transactions.verify_tiered(self.cluster, ended)
         compacted = lambda: self.transactions.verify_compacted(self.cluster, ended)
-        wait_until("the removal of further records by compaction", lambda: compacted() > self.compacted, interval_s=2)
-        self.compacted = compacted()
+        removed = lambda: max(0, compacted() - self.compacted)
+        self.compacted += wait_until("the removal of further records by compaction", removed, interval_s=2)
 
     def verify_tools(self):
         # The new command line comes last, and stays in use.
@@ -142,7 +142,7 @@ class Upgrade:
         self.await_activity(before)
         self.verify_records()
         self.schemas.verify(cluster)
-        os.environ.get("SKIP") or self.schemas.offer_new_syntax(cluster, is_accepted=self.level == LEVELS["new"])
+        self.schemas.offer_new_syntax(cluster, is_accepted=self.level == LEVELS["new"])
         self.access.verify()
         self.verify_tools()
         status = cluster.query("cluster status")
@@ -166,7 +166,7 @@ class Upgrade:
         require(broker.process.returncode == 1 and "too old for its cluster" in broker.printed(), broker.ending())
         require(not broker.has_started(), "the old release has served clients")
         changed = {str(path.relative_to(folder)) for path, _ in before ^ files()}
-        say(f"CHANGED {sorted(changed)}")
+        same("the changed segments", {it for it in changed if it.endswith(".log") and "@" not in it}, set())
         say(f"  node {node}: the old release exits with {broker.ending()}")
         self.cluster.launch(node, "new")
         self.cluster.wait_until_in_sync(node)
@@ -253,9 +253,9 @@ class Backup:
         require(min(self.offsets) > 0, f"the group has the offsets {self.offsets}")
         self.acls = cluster.query("acl list")
         self.cluster_id = cluster.query("cluster status")["cluster_id"]
-        time.sleep(BACKUP_DELAY_S)
         status = lambda: {(it["topic"], it["partition"]): it for it in cluster.query("remote status")["partitions"]}
         ends = {key: it["remote_end_offset"] + it["local_only_records"] for key, it in status().items()}
+        time.sleep(BACKUP_DELAY_S)
         is_uploaded = lambda: all(it["remote_end_offset"] >= ends[key] for key, it in status().items())
         wait_until("the uploads", is_uploaded, interval_s=1)
         self.bucket = cluster.bucket.copy(name)
@@ -302,7 +302,7 @@ def main():
     work = Path(tempfile.mkdtemp(prefix="corelog-mixed-cluster.", dir="/var/tmp"))
     say(f"The logs and the data are in {work}")
     run_in(work)
-    os.environ.get("KEEP") or shutil.rmtree(work)
+    shutil.rmtree(work)
     say("mixed-cluster: passed")
 
 

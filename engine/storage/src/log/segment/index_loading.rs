@@ -116,15 +116,16 @@ pub(in crate::log) async fn rebuild_index(
             continue;
         }
         let hole_end = known.peek().map_or(end, |range| range.position);
-        walk_hole(io, &file, position..hole_end, offset, segment.generation > 0, &mut ranges).await?;
-        (position, offset) = (hole_end, known.peek().map_or(segment.end_offset, |range| range.base_offset));
+        let end_offset = known.peek().map_or(segment.end_offset, |range| range.base_offset);
+        walk_hole(io, &file, position..hole_end, offset..end_offset, segment.generation > 0, &mut ranges).await?;
+        (position, offset) = (hole_end, end_offset);
     }
     Ok(ranges)
 }
 
 /// Scans `hole`, a byte range of the segment file that is missing from the offset index, and appends index entries for
-/// its batches to `ranges`. `offset` is the first offset expected there. Stops at the first batch that is corrupt or
-/// out of offset order.
+/// its batches to `ranges`. Stops at the first batch that is corrupt, out of offset order, or outside `offsets`. A
+/// batch's CRC does not cover its base offset.
 ///
 /// `has_gaps` is true for a compacted segment. The new entries then also cover the offsets of the removed records.
 ///
@@ -133,11 +134,13 @@ async fn walk_hole(
     io: &Io,
     file: &File,
     hole: Range<u64>,
-    mut offset: i64,
+    mut offsets: Range<i64>,
     has_gaps: bool,
     ranges: &mut Vec<ChecksumRange>,
 ) -> io::Result<()> {
     let (mut position, mut part, known) = (hole.start, DISK_READ_BYTES as u64, ranges.len());
+    // The last batch has skipped offsets, and so has begun the last of `ranges`.
+    let mut has_skipped = false;
     while position < hole.end {
         let aligned = position - position % BLOCK as u64;
         let end = hole.end.min(position + part);
@@ -147,15 +150,21 @@ async fn walk_hole(
         let (mut taken, mut wanted) = (0, 0);
         for batch in batches(bytes) {
             let batch = match batch {
-                Ok(batch) if batch.crc_ok() && batch.base_offset() >= offset => batch,
+                Ok(batch) if batch.crc_ok() && is_within(&batch, &offsets) => batch,
+                // This batch contradicts the skip, so the corrupt base offset may be that of the last one.
+                Ok(batch) if has_skipped && batch.crc_ok() && batch.base_offset() < offsets.start => {
+                    ranges.pop();
+                    return Ok(());
+                }
                 Err(BatchError::Truncated { need, .. }) => {
                     wanted = need as u64;
                     break;
                 }
                 _ => return Ok(()),
             };
-            let base_offset = if has_gaps { offset } else { batch.base_offset() };
-            offset = batch.last_offset() + 1;
+            let base_offset = if has_gaps { offsets.start } else { batch.base_offset() };
+            has_skipped = base_offset > offsets.start;
+            offsets.start = batch.last_offset() + 1;
             add_to_ranges(ranges, known, position + taken, base_offset, &batch);
             taken += batch.total_size() as u64;
         }
@@ -168,6 +177,10 @@ async fn walk_hole(
         part = wanted.max(DISK_READ_BYTES as u64);
     }
     Ok(())
+}
+
+fn is_within(batch: &BatchView<'_>, offsets: &Range<i64>) -> bool {
+    offsets.contains(&batch.base_offset()) && offsets.contains(&batch.last_offset())
 }
 
 /// Adds `batch`, stored at byte `position`, to the offset index being rebuilt in `ranges`.
@@ -191,6 +204,39 @@ fn add_to_ranges(
             let empty =
                 ChecksumRange { base_offset, end_offset: base_offset, position, length: 0, crc: 0, max_timestamp: -1 };
             ranges.push(empty.extended(batch));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use engine_runtime::io::sim::{Faults, World};
+    use wire::record::BatchBuilder;
+    use wire::record::batch::set_base_offset;
+
+    use super::*;
+
+    fn batch_at(base_offset: i64) -> Vec<u8> {
+        let mut batch = BatchBuilder::new();
+        batch.append(1, None, Some(b"value"), &[]);
+        let mut bytes = batch.finish();
+        set_base_offset(&mut bytes, base_offset);
+        bytes
+    }
+
+    #[test]
+    fn a_rebuilt_index_omits_a_batch_with_a_corrupt_base_offset() {
+        let intact = [([0, 1, 2], 3), ([0, 5, 6], 7)];
+        let corrupt = [([0, 1, 10], 2), ([0, 1, i64::MAX], 2), ([0, 5, 2], 1), ([0, 1, 0], 2)];
+        for (base_offsets, indexed_end) in intact.into_iter().chain(corrupt) {
+            let content = base_offsets.map(batch_at).concat();
+            let segment = Segment { end_offset: 10, size: content.len() as u64, ranges: 1, ..Segment::new(0) };
+            let dir = Path::new("/t-0");
+            let world = World::new(1, Faults::none());
+            let node = world.add_node();
+            world.put_file(node, &segment.log_path(dir), &content);
+            let ranges = world.block_on(node, |io| async move { load_index(&io, dir, &segment).await });
+            assert_eq!(ranges.expect("no faults").last().map(|range| range.end_offset), Some(indexed_end));
         }
     }
 }

@@ -166,7 +166,7 @@ fn dump_records(batch: &BatchView<'_>, scratch: &mut Scratch, emit: LineSink<'_>
             base => base.wrapping_add(record.offset_delta) & i32::MAX,
         };
         let line = ReportLine::nested()
-            .with("offset", batch.base_offset() + i64::from(record.offset_delta))
+            .with("offset", batch.base_offset().wrapping_add(record.offset_delta.into()))
             .with(time(timestamp_type), timestamp)
             .with("keySize", size(record.key))
             .with("valueSize", size(record.value))
@@ -311,4 +311,25 @@ async fn dump_metadata(io: &Io, path: &Path, emit: LineSink<'_>) -> io::Result<(
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use wire::record::BatchBuilder;
+    use wire::record::batch::set_base_offset;
+
+    use super::*;
+
+    #[test]
+    fn the_records_of_a_batch_with_a_corrupt_base_offset_are_dumped() {
+        let mut batch = BatchBuilder::new();
+        batch.append(1, None, Some(b"first"), &[]);
+        batch.append(1, None, Some(b"second"), &[]);
+        let mut bytes = batch.finish();
+        set_base_offset(&mut bytes, i64::MAX);
+        let view = BatchView::parse(&bytes).expect("the batch is complete");
+        let mut lines = Vec::new();
+        dump_records(&view, &mut Scratch::new(), &mut |line| lines.push(line.to_string()));
+        assert!(lines[1].ends_with("payload: second"), "{lines:?}");
+    }
 }

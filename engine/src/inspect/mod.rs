@@ -207,7 +207,7 @@ async fn records(io: &Io, data_dirs: &[PathBuf]) -> io::Result<BTreeMap<Partitio
 pub async fn partitions(io: &Io, data_dirs: &[PathBuf], emit: LineSink<'_>) -> io::Result<()> {
     let (image, _) = image(io, data_dirs).await?;
     for (id, record) in records(io, data_dirs).await? {
-        let bytes: u64 = record.segments.iter().map(|segment| segment.size).sum();
+        let bytes = record.segments.iter().map(|segment| segment.size).fold(0, u64::saturating_add);
         let corrupt = record.corrupt_ranges.iter().map(|(from, to)| format!("{from}..{to}")).collect();
         emit(
             ReportLine::new()

@@ -56,7 +56,8 @@ pub async fn verify(
     if !is_in_use && has_metadata {
         verify_startup(io, data_dirs, &image, &mut report).await?;
     }
-    let records = records(io, data_dirs).await?;
+    let mut records = records(io, data_dirs).await?;
+    remove_implausible(&mut records, &image, &mut report);
     let all = records.values().flat_map(|record| &record.segments).map(|segment| segment.size).sum();
     let mut read = 0;
     for (id, record) in &records {
@@ -99,6 +100,15 @@ pub async fn verify(
         }
     }
     Ok(found)
+}
+
+/// Reports and removes the checkpoints that recovery would discard. Their segments cannot be verified.
+fn remove_implausible(records: &mut BTreeMap<PartitionId, LogCheckpoint>, image: &MetadataImage, report: LineSink<'_>) {
+    for (id, _) in records.iter().filter(|(_, record)| !record.is_plausible()) {
+        let finding = "the checkpoint has impossible values for this partition; see server/docs/recovery.md";
+        report(ReportLine::new().with("partition", name_of(image, *id)).with("finding", finding));
+    }
+    records.retain(|_, record| record.is_plausible());
 }
 
 /// Lists the partition directories, grouped by topic id. Each entry holds the directory's name and the contents of its
@@ -284,4 +294,22 @@ async fn verify_segment(
         found.push(file_finding(&path, "the transaction index is corrupt; reads rebuild it from the log's batches"));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_checkpoint_with_impossible_values_is_reported_and_not_used() {
+        let id = |partition| PartitionId { topic_id: Uuid([1; 16]), partition };
+        let mut records = BTreeMap::from([(0, 100), (1, u64::MAX)].map(|(partition, size)| {
+            let segments = vec![Segment { size, ..Segment::new(0) }];
+            (id(partition), LogCheckpoint { segments, ..LogCheckpoint::new(id(partition)) })
+        }));
+        let mut lines = Vec::new();
+        remove_implausible(&mut records, &MetadataImage::default(), &mut |line| lines.push(line.to_string()));
+        assert_eq!(Vec::from_iter(records.into_keys()), [id(0)]);
+        assert!(lines.len() == 1 && lines[0].contains(&id(1).to_id_string()), "{lines:?}");
+    }
 }

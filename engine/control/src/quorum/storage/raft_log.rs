@@ -20,6 +20,7 @@ use bytes::Bytes;
 use engine_metadata::metadata::{MetadataImage, MetadataRecord};
 use engine_runtime::io::Io;
 use engine_runtime::io::fault::retry_on_exhaustion;
+use engine_runtime::limits::is_plausible_count;
 use engine_runtime::link::field::{Decoder, Encoder, Field, variants};
 use engine_runtime::version::Version;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
@@ -249,7 +250,7 @@ impl PersistentState {
                 self.entries.push(entry);
             }
             RaftLogRecord::Snapshot(index, term) => {
-                (self.last_index() == 0).then_some(())?;
+                (self.last_index() == 0 && is_plausible_count(index)).then_some(())?;
                 (self.base, self.hard_state.commit) = ((index, term), index);
             }
             RaftLogRecord::Records(records) => {
@@ -643,5 +644,16 @@ impl Storage for RaftLog {
         let mut snapshot = Snapshot::default();
         (snapshot.mut_metadata().index, snapshot.mut_metadata().term) = self.persistent.base;
         Ok(snapshot)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_at_an_impossible_index_is_rejected() {
+        let add = |index| PersistentState::default().add(RaftLogRecord::Snapshot(index, 1));
+        assert_eq!([1 << 40, u64::MAX].map(add), [Some(()), None]);
     }
 }

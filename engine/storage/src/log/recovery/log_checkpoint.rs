@@ -164,7 +164,7 @@ impl LogCheckpoint {
 
     /// Returns true if all values are within the ranges that a broker writes. Recovery must not use any other state,
     /// because arithmetic on it could overflow. The other logs of the same checkpoint are not affected.
-    pub(crate) fn is_plausible(&self) -> bool {
+    pub fn is_plausible(&self) -> bool {
         is_plausible_count(self.log_start_offset)
             && is_plausible_count(self.drained_end_offset)
             && is_plausible_count(self.owner_epoch)

@@ -12,7 +12,7 @@ use engine_runtime::io::{File, Io, OpenMode};
 use engine_runtime::limits::DISK_READ_BYTES;
 use wire::record::crc;
 
-use super::Segment;
+use super::{MAX_PLAUSIBLE_BYTES, Segment};
 
 /// The location of record batches in a segment file. Batches can be written directly to their segment instead of
 /// going through the journal. The journal then stores only this location.
@@ -44,12 +44,13 @@ impl Extent {
 
     pub(in crate::log) fn decode(mut bytes: &[u8]) -> Option<Extent> {
         let has_expected_len = bytes.len() == EXTENT_ENTRY_BYTES;
-        has_expected_len.then(|| Extent {
+        let extent = has_expected_len.then(|| Extent {
             segment: bytes.get_i64_le(),
             position: bytes.get_u64_le(),
             length: bytes.get_u32_le(),
             crc: bytes.get_u32_le(),
-        })
+        });
+        extent.filter(|extent| extent.end_position() <= MAX_PLAUSIBLE_BYTES)
     }
 
     /// Returns the byte position just after the last batch.
@@ -131,6 +132,19 @@ impl<'a> ExtentReader<'a> {
                 Ok(None)
             }
             file => file.map(Some),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_extent_beyond_any_segment_does_not_decode() {
+        for (position, is_valid) in [(u64::from(u32::MAX), true), (1 << 63, false), (u64::MAX, false)] {
+            let extent = Extent { segment: 0, position, length: 100, crc: 0 };
+            assert_eq!(Extent::decode(&extent.encode()), is_valid.then_some(extent));
         }
     }
 }

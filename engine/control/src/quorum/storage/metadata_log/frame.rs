@@ -6,6 +6,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use engine_runtime::io::buffer::{BLOCK, Buffer, round_up};
+use engine_runtime::limits::is_plausible_count;
 use engine_runtime::version::FORMAT;
 
 /// Maximum payload size of one frame, in bytes.
@@ -68,12 +69,14 @@ impl FileHeader {
     pub(super) fn decode(file: &[u8]) -> Option<FileHeader> {
         FileHeader::format_of(file).filter(|format| *format == FORMAT)?;
         let mut block = &file[CRC_FROM + 4..];
-        Some(FileHeader {
+        let header = FileHeader {
             generation: block.get_u64_le(),
             nonce: block.get_u64_le(),
             snapshot_end: block.get_u64_le(),
             snapshot_index: block.get_i64_le(),
-        })
+        };
+        let next_index = header.snapshot_index.checked_add(1)?;
+        (is_plausible_count(header.generation) && is_plausible_count(next_index)).then_some(header)
     }
 
     /// Returns the header fields that the first frame (stored batch) in this file must have: the file's random id
@@ -196,5 +199,14 @@ mod tests {
             .bytes("a file header", &header.encode())
             .bytes("a frame", &encode(&link, &batch).0)
             .check("metadata-log", engine_runtime::version::Version::V1);
+    }
+
+    #[test]
+    fn a_header_with_impossible_counts_does_not_decode() {
+        let valid = FileHeader { generation: 1, nonce: 2, snapshot_end: FRAMES_START as u64, snapshot_index: -1 };
+        assert_eq!(FileHeader::decode(&valid.encode()), Some(valid));
+        for (generation, snapshot_index) in [(u64::MAX, 0), (1, -2), (1, i64::MAX - 1), (1, i64::MAX)] {
+            assert_eq!(FileHeader::decode(&FileHeader { generation, snapshot_index, ..valid }.encode()), None);
+        }
     }
 }

@@ -15,8 +15,8 @@ use engine_storage::shard::{BatchSummary, MirroredLog};
 use wire::record::control::{is_reset_marker, parse_marker};
 use wire::record::{BatchError, BatchView, batches};
 
-/// The most offsets of one gap. Each 2³¹ of them take a filler and a segment.
-const MAX_GAP: i64 = 1 << 48;
+/// The most offsets between the log start and a new batch. Each 2³¹ of them take a segment, even without records.
+const MAX_SPAN: i64 = 1 << 48;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -297,8 +297,8 @@ impl PartitionCopy {
         if is_deleted || log.start >= log.end {
             self.empty = Completeness { ms: local.now_ms, empty_epoch: Some(self.source_epoch) };
         }
-        check_gap(log.end, fill_to)?;
-        let to = from + self.usable_bytes(local, &fetched.records[from..], epoch)?;
+        check_gap(log.start, log.end..fill_to, fetched.end)?;
+        let to = from + self.usable_bytes(local, &fetched.records[from..], epoch, fetched.end)?;
         if let Some(position) = self.position_before(local, epoch, skips.then_some(fill_to)) {
             return Ok(Plan::Record(position));
         }
@@ -310,7 +310,7 @@ impl PartitionCopy {
     }
 
     /// Returns the length of the leading batches that are valid and have the source epoch `epoch`.
-    fn usable_bytes(&self, local: &Local<'_>, records: &[u8], epoch: i32) -> Result<usize, Failure> {
+    fn usable_bytes(&self, local: &Local<'_>, records: &[u8], epoch: i32, source_end: i64) -> Result<usize, Failure> {
         let may_have_missed = self.may_have_missed_removals(local) && !planted!(MirrorIgnoresCompaction);
         let mut end = local.log.end;
         let mut bytes = 0;
@@ -318,6 +318,7 @@ impl PartitionCopy {
             let is_first = bytes == 0;
             // The caller has checked the syntax of the first batch.
             let checked = if is_first { Ok(()) } else { check_syntax(&batch, end) };
+            let checked = checked.and_then(|()| check_gap(local.log.start, end..batch.base_offset(), source_end));
             let checked = checked.and_then(|()| check_place(&batch, end, is_first, may_have_missed));
             match checked {
                 Err(failure) if is_first => return Err(failure),
@@ -501,11 +502,18 @@ fn check_syntax(batch: &BatchView<'_>, offset: i64) -> Result<(), Failure> {
     stop(StopReason::InvalidBatch, format!("the source has sent a batch with {defect} at offset {offset}"))
 }
 
-fn check_gap(end: i64, next: i64) -> Result<(), Failure> {
-    match next - end > MAX_GAP {
-        true => stop(StopReason::InvalidBatch, format!("the source skips from offset {end} to offset {next}")),
-        false => Ok(()),
+/// Checks that fillers may cover `gap`, which can be empty, in a log that starts at `log_start` (M4).
+fn check_gap(log_start: i64, gap: Range<i64>, source_end: i64) -> Result<(), Failure> {
+    if gap.end - log_start > MAX_SPAN {
+        let detail =
+            format!("the source continues at offset {}, too far from the copy's start at {log_start}", gap.end);
+        return stop(StopReason::InvalidBatch, detail);
     }
+    // No CRC covers a base offset. A batch without a gap may exceed the high watermark, which Kafka reads first.
+    if !gap.is_empty() && gap.end > source_end {
+        return Err(Failure::Retry("the source skips to an offset beyond its high watermark"));
+    }
+    Ok(())
 }
 
 /// Checks that a batch can follow the offset `end`.
@@ -513,7 +521,6 @@ fn check_place(batch: &BatchView<'_>, end: i64, is_first: bool, may_have_missed:
     if batch.base_offset() < end && (batch.record_count() > 0 || !is_first) {
         return stop(StopReason::Diverged, format!("the copy ends at offset {end}, inside a batch of the source"));
     }
-    check_gap(end, batch.base_offset())?;
     if may_have_missed && (batch.base_offset() > end || batch.record_count() <= batch.last_offset_delta()) {
         let detail = format!(
             "the source has compacted offset {end}, and the copy may have missed a tombstone: it was behind for half \

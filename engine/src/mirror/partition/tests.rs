@@ -219,10 +219,24 @@ fn only_a_later_batch_proves_a_gap() {
 }
 
 #[test]
-fn a_gap_has_a_limit() {
-    let records = placed(batch(0..2), 10 + MAX_GAP);
-    assert_eq!(plan_of(&records), Ok(append(10 + MAX_GAP, 0..records.len())));
-    assert_stops(plan_of(&placed(records, 11 + MAX_GAP)), StopReason::InvalidBatch, "skips from offset 10");
+fn all_gaps_of_a_log_share_one_limit() {
+    let position = current_position();
+    let plan = |log, records: &[u8]| copying().plan(&local(log, &position), &response(0, 2 * MAX_SPAN, records));
+    let last = placed(batch(0..2), MAX_SPAN);
+    let beyond = placed(batch(0..2), MAX_SPAN + 5);
+    assert_eq!(plan(log_to(10), &[last.clone(), beyond.clone()].concat()), Ok(append(MAX_SPAN, 0..last.len())));
+    assert_stops(plan(log_to(MAX_SPAN), &beyond), StopReason::InvalidBatch, "too far from the copy's start");
+    assert_eq!(plan(MirroredLog { start: 5, ..log_to(10) }, &beyond), Ok(append(MAX_SPAN + 5, 0..beyond.len())));
+}
+
+#[test]
+fn no_gap_is_filled_beyond_the_high_watermark_of_the_source() {
+    let position = current_position();
+    let plan = |records: &[u8]| copying().plan(&local(log_to(10), &position), &response(0, 11, records));
+    let contiguous = [batch(10..12), batch(12..14)].concat();
+    let misplaced = placed(batch(0..2), 14 + (1 << 46));
+    assert!(matches!(plan(&misplaced), Err(Failure::Retry(_))));
+    assert_eq!(plan(&[contiguous.clone(), misplaced].concat()), Ok(append(10, 0..contiguous.len())));
 }
 
 #[test]

@@ -146,7 +146,12 @@ class Nodes(Cluster):
 
     def fetch(self, node, path, body=None, user="admin"):
         """Like `http`, but requires success, and returns only the text."""
-        status, text = self.http(node, path, body, user)
+        # Confluent's clients also repeat a request after this status.
+        for _ in range(3):
+            status, text = self.http(node, path, body, user)
+            if status != 503:
+                break
+            say(f"  node {node} has answered {path} with 503: {text}")
         require(status == 200, f"{path} on node {node} has the status {status}: {text}")
         return text
 

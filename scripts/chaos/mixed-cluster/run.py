@@ -2,7 +2,6 @@
 
 import contextlib
 import copy
-import hashlib
 import os
 import shutil
 import subprocess
@@ -157,17 +156,16 @@ class Upgrade:
         require(result.returncode and f"node {old_node} supports" in result.stderr, f"an early finalization: {result}")
 
     def refuse_old_release(self, node):
-        """Starts the old release on a stopped node. It must exit, and leave the records and the metadata alone."""
-        folder = self.cluster.folder / str(node)
-        files = lambda: {(it, hashlib.sha256(it.read_bytes()).digest()) for it in folder.rglob("*") if it.is_file()}
+        """Starts the old release on a stopped node. It must exit, and write no file but its metadata log."""
+        find = ["find", self.cluster.folder / str(node), "-type", "f", "-printf", r"%P %s %C@\n"]
+        files = lambda: set(subprocess.check_output(find, text=True).splitlines())
         before = files()
         broker = self.cluster.launch(node, "old")
         wait_until("the exit of the old release", broker.ended)
         require(broker.process.returncode == 1 and "too old for its cluster" in broker.printed(), broker.ending())
         require(not broker.has_started(), "the old release has served clients")
-        changed = {str(path.relative_to(folder)) for path, _ in before ^ files()}
-        same("the changed segments", {it for it in changed if it.endswith(".log") and "@" not in it}, set())
-        say(f"  node {node}: the old release exits with {broker.ending()}")
+        same("the changed files", {it for it in before ^ files() if not it.startswith("@metadata/")}, set())
+        say(f"  node {node}: the old release refuses to start")
         self.cluster.launch(node, "new")
         self.cluster.wait_until_in_sync(node)
 

@@ -7,6 +7,7 @@ import threading
 
 from brokers import TIMEOUT_S, wait_until
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
+from confluent_kafka.admin import AclBinding, AdminClient
 from nodes import PARTITIONS, require, same
 
 ALL = range(PARTITIONS)
@@ -274,6 +275,12 @@ class Access:
             self.cluster.run(f"acl delete --user {user} --yes")
         for user in self.users[2:3]:
             self.cluster.run(f"user delete {user} --yes")
+
+    def allow_range(self, host):
+        """Stores an Allow for an address range. Only the old release accepts one at level 1, and ignores it."""
+        admin = AdminClient(self.cluster.client("admin"))
+        acl = AclBinding("TOPIC", "orders", "LITERAL", "User:guest", host, "READ", "ALLOW")
+        admin.create_acls([acl])[acl].result()
 
     def verify(self):
         same("the records of the denied producer", read(self.cluster, "secrets"), [[]] * PARTITIONS)

@@ -26,6 +26,7 @@ COMMANDS = ["cluster status", "topic describe events", "group list", "txn list",
 PAGES = ["cluster", "nodes", "topics", "groups", "lag", "mirrors", "transactions", "clients", "events"]
 # The brokers save a change of the metadata, the offsets or the schemas within half of this time.
 BACKUP_DELAY_S = 20
+ADDRESS_RANGE = "127.0.0.0/8"
 
 
 class Upgrade:
@@ -195,12 +196,16 @@ class Upgrade:
         with self.phase("Roll all nodes back"):
             for node in cluster.nodes:
                 cluster.restart(node, "old")
+            self.access.allow_range(ADDRESS_RANGE)
         with self.phase("Upgrade all nodes, and finalize while one is stopped"):
             for node in cluster.nodes:
                 cluster.restart(node, "new")
             cluster.binary = BINARIES["new"]
+            for command in ["upgrade", "features upgrade", "features set corelog.version=2"]:
+                grants = cluster.query(f"cluster {command} --dry-run")["new_grants"]
+                same(f"the grants that `cluster {command}` lists", [it["host"] for it in grants], [ADDRESS_RANGE])
             cluster.stop(first)
-            say(f"  {cluster.run('cluster upgrade').strip()}")
+            say(f"  {cluster.run('cluster upgrade --yes').strip()}")
             self.level = LEVELS["new"]
             self.refuse_old_release(first)
         with self.phase("Restart all nodes at the new level"):

@@ -1,5 +1,5 @@
 //! Generates the fuzzing seed corpus in `seeds/<target>/`. After a format change, run
-//! `cargo run --features files --example seeds` in this folder.
+//! `scripts/check/fuzz.sh seeds`. Most seeds of `security` and the inputs of past findings are not generated.
 
 use std::path::{Path, PathBuf};
 
@@ -20,9 +20,8 @@ fn main() -> std::io::Result<()> {
     #[cfg(feature = "files")]
     files(&root.join("file"))?;
     #[cfg(feature = "files")]
-    for (name, bytes) in engine::node::remote_admin::fuzzing::seeds() {
-        save(&root.join("remote"), &name, &bytes)?;
-    }
+    objects(&root.join("remote"))?;
+    key_stores(&root.join("security"))?;
     mirrored_batches(&root.join("mirror"))?;
     batches(&root.join("batch"))
 }
@@ -32,15 +31,71 @@ fn save(folder: &Path, name: &str, bytes: &[u8]) -> std::io::Result<()> {
     std::fs::write(PathBuf::from(folder).join(name), bytes)
 }
 
-/// Writes a seed for each file kind of the `file` target, with most trailing zeros removed.
+/// Writes a seed for each file kind of the `file` target, and checks that the parsers accept it.
 #[cfg(feature = "files")]
 fn files(folder: &Path) -> std::io::Result<()> {
     let directory = corelog_fuzz::Directory::of_killed_node();
     for (kind, (name, _)) in (0..).zip(corelog_fuzz::KINDS) {
-        let content = directory.content(kind);
-        let used = content.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1);
-        // Keep some zeros: an entry may end in zeros, and all checksums are zero here.
-        save(folder, name, &[&[kind], &content[..content.len().min(used + 64)]].concat())?;
+        let seed = directory.seed(kind);
+        // The target empties the index of a segment.
+        assert_eq!(directory.inspect(kind, &seed), Some(u64::from(name == "log")), "{name}");
+        save(folder, name, &[&[kind], &seed[..]].concat())?;
+    }
+    metadata_records(folder)
+}
+
+/// Writes a seed for each kind of metadata record. The latest level has the kinds of all levels.
+#[cfg(feature = "files")]
+fn metadata_records(folder: &Path) -> std::io::Result<()> {
+    use engine_metadata::metadata::MetadataRecord;
+    use engine_metadata::metadata::brokers::Broker;
+    use engine_metadata::metadata::records::encode_all;
+    use engine_runtime::link::field::Field;
+    use engine_runtime::version::Version;
+    use wire::protocol::Uuid;
+
+    // Most samples refer to this broker or this topic.
+    let context = encode_all(&[
+        MetadataRecord::RegisterBroker(Broker { id: 3, ..Broker::default() }),
+        MetadataRecord::Topic { id: Uuid([3; 16]), name: "t".into() },
+    ]);
+    let samples = MetadataRecord::samples(0, Version::LATEST);
+    for records in samples.chunk_by(|one, other| std::mem::discriminant(one) == std::mem::discriminant(other)) {
+        let kind: String = format!("{:?}", records[0]).chars().take_while(char::is_ascii_alphabetic).collect();
+        let seed = [&[corelog_fuzz::METADATA_RECORDS], &context[..], &encode_all(records)].concat();
+        assert!(corelog_fuzz::apply_metadata_records(&seed[1..]), "{kind}");
+        save(folder, &format!("records-{kind}"), &seed)?;
+    }
+    Ok(())
+}
+
+/// Writes the objects of level 1, and those that level 2 has changed.
+#[cfg(feature = "files")]
+fn objects(folder: &Path) -> std::io::Result<()> {
+    use engine::node::remote_admin::fuzzing::{exercise, seeds};
+    use engine_metadata::metadata::MetadataRecord;
+    use engine_metadata::metadata::records::encode_all;
+
+    for (name, seed) in seeds() {
+        save(folder, &name, &seed)?;
+        let newer = match MetadataRecord::decode(&mut seed[1..].to_vec().into()) {
+            Ok(MetadataRecord::Acl { mut binding, removed }) => {
+                binding.rule.host = "10.0.0.0/8".into();
+                [&seed[..1], &encode_all(&[MetadataRecord::Acl { binding, removed }])].concat()
+            }
+            _ if name.ends_with("metadata") => [&seed[..seed.len() - 2], br#","schema_ids_end":1001}}"#].concat(),
+            _ => continue,
+        };
+        assert!(exercise(&newer), "{name}");
+        save(folder, &format!("{name}-level-2"), &newer)?;
+    }
+    Ok(())
+}
+
+fn key_stores(folder: &Path) -> std::io::Result<()> {
+    let fixtures = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../server/tests/fixtures/tls");
+    for name in ["ed25519.pem", "sec1.pem", "pkcs8-aes.pem", "keystore.jks", "trust.jks", "empty-password.p12"] {
+        save(folder, &name.replace('.', "-"), &[vec![9], std::fs::read(fixtures.join(name))?].concat())?;
     }
     Ok(())
 }

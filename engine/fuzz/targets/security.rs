@@ -26,7 +26,7 @@ static SASL: LazyLock<Sasl> = LazyLock::new(|| {
 });
 
 // The first byte selects the parser. A newline separates multiple inputs.
-fuzz_target!(|data: &[u8]| {
+fuzz_target!(init: LazyLock::force(&SASL), |data: &[u8]| {
     let Some((kind, data)) = data.split_first() else { return };
     let text = String::from_utf8_lossy(data);
     let (first, second) = text.split_once('\n').unwrap_or((&text, ""));

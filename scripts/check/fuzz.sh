@@ -47,7 +47,7 @@ run() {
   local target=$1 malloc_mb=64; shift
   [ "$target" != batch ] && [ "$target" != file ] || malloc_mb=160
   "$BINARIES/$target" -rss_limit_mb=1024 -malloc_limit_mb="$malloc_mb" -timeout=10 -max_len=65536 \
-    -print_final_stats=1 -print_funcs=0 -artifact_prefix="$TARGET_DIR/fuzz-$target-" "$@"
+    -print_final_stats=1 -len_control=100 -print_funcs=0 -artifact_prefix="$TARGET_DIR/fuzz-$target-" "$@"
 }
 
 # Fuzzes a target for $2 seconds, and prints its result. Slow inputs get fewer mutations than fast ones.

@@ -11,6 +11,9 @@ const FROZEN: &[(&str, &str)] = &[
     ("engine/golden/v1", "0215575aead3aa3e"),
     ("engine/tests/fixtures/v1", "d3f4b516b3a22a4f"),
     ("server/tests/fixtures/releases/0.1.0", "70321e2352066ac0"),
+    ("engine/golden/v2", "286aeda80f3a2398"),
+    ("engine/tests/fixtures/v2", "b1b90283097143ad"),
+    ("server/tests/fixtures/releases/0.2.0", "ec6d83406260313d"),
 ];
 
 /// The sources that can define a format of a node.

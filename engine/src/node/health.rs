@@ -4,7 +4,7 @@
 //!
 //! - The node is in contact with the active controller, so its metadata is current.
 //! - Its broker is unfenced and is in the ISR of each of its partitions, except those that a reassignment is adding to
-//!   it or removing from it.
+//!   it.
 //! - Its broker is neither degraded nor about to stop. Such a broker can leave an ISR at any moment.
 //! - If the node should vote in the controller quorum, it has its vote ([`super::vote`]).
 //!

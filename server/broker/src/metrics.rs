@@ -348,7 +348,7 @@ impl Renderer<'_> {
         self.gauge("corelog_under_min_isr_partitions", help, |core| &core.replication.under_min_isr);
         let help = "Partitions in the cluster that have no leader.";
         self.gauge("corelog_offline_partitions", help, |core| &core.replication.offline);
-        let help = "Replicas on this broker that have yet to join their ISR. Reassignments do not count.";
+        let help = "Replicas on this broker that have yet to join their ISR, except those being added.";
         self.gauge("corelog_out_of_sync_replicas", help, |core| &core.replication.out_of_sync_replicas);
         let help = "Partitions that a decommission, a rebalance or a change of the replica count is moving. Only the \
                     active controller reports this.";

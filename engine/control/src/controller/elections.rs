@@ -118,7 +118,8 @@ pub(super) async fn restore_leaders(context: &mut Context<'_>, brokers: &BTreeSe
         context.yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
         // A replica of a partition without a leader cannot catch up.
         for state in topic.partitions.iter().filter(|state| state.leader != NO_LEADER) {
-            unfinished.extend(state.replicas.iter().filter(|id| brokers.contains(id) && state.is_catching_up(**id)));
+            let staying = state.replicas.iter().filter(|id| !state.removing.contains(id));
+            unfinished.extend(staying.filter(|id| brokers.contains(id) && state.is_catching_up(**id)));
         }
     }
     let postponed = elect_preferred(context, |id| brokers.contains(&id) && !unfinished.contains(&id)).await;

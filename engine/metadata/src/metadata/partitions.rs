@@ -136,12 +136,11 @@ impl PartitionState {
         is_under_replicated(&self.replicas, &self.isr, &self.adding)
     }
 
-    /// Returns true if `broker` is a replica that has yet to join the ISR. A replica that a reassignment is adding or
-    /// removing does not count, because the partition does not depend on it.
+    /// Returns true if `broker` is a replica that has yet to join the ISR. A replica that a reassignment is adding
+    /// does not count. One that it is removing does, because the partition depends on it until the reassignment ends.
     #[inline]
     pub fn is_catching_up(&self, broker: i32) -> bool {
-        self.replicas.contains(&broker)
-            && [&self.isr, &self.adding, &self.removing].iter().all(|ids| !ids.contains(&broker))
+        self.replicas.contains(&broker) && !self.isr.contains(&broker) && !self.adding.contains(&broker)
     }
 
     /// Returns the smallest ISR size at which records can be committed, given the topic's configured
@@ -203,5 +202,19 @@ impl IsrChange {
             .first()
             .map(|(member, _)| *member)
             .filter(|_| self.isr.iter().all(|(member, _)| *member != self.leader))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_replica_that_is_being_removed_must_catch_up() {
+        let unchanged = PartitionState::new(vec![1, 2, 4, 3], vec![1, 2]);
+        let moving = PartitionState { adding: vec![4], removing: vec![3], ..unchanged };
+        // Until broker 3 is back, the stop of broker 1 or 2 would block writes.
+        assert_eq!(moving.effective_min_isr(None), moving.isr.len());
+        assert_eq!(Vec::from_iter((1..=5).filter(|broker| moving.is_catching_up(*broker))), [3]);
     }
 }

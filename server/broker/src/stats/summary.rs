@@ -111,7 +111,7 @@ pub struct NodeTotals {
     pub replicas: usize,
     /// False if the client may not describe the cluster.
     pub is_drained: bool,
-    /// The replicas on the broker that are outside their ISR, without those that a reassignment is moving.
+    /// The replicas on the broker that are outside their ISR, without those that a reassignment is adding.
     #[serde(default)]
     pub out_of_sync: usize,
 }

@@ -95,7 +95,7 @@ def trends(results):
     yield trend(results, f"resident MiB of node {long_lived}", f"rss_mib_{long_lived}", 1.05, 4)
     yield trend(results, f"descriptors of node {long_lived}", f"descriptors_{long_lived}", 1.05, 16)
     yield trend(results, f"open deleted files of node {long_lived}", f"deleted_files_{long_lived}", 1, 1)
-    # State follows the leaderships, which a rebalance moves for good. The slow reader alone holds about 4 MiB.
+    # State follows the leaderships, which a rebalance moves permanently. The slow reader alone holds about 4 MiB.
     yield trend(results, "MiB of state of the three nodes", "cluster_state_mib", 1.1, 4)
     yield trend(results, "MiB of state of the mirror", f"state_mib_{MIRROR}", 1.1, 4)
     yield trend(results, "p50 produce latency in ms", "p50_ms", 1.5, 0)

@@ -224,7 +224,10 @@ impl Link {
             Interruption::Refused(refusal) => {
                 let delay = partition.fail(Some(&refusal.to_string().into()));
                 // Each attempt fetches the records again, and a shortage of space or a stall lasts.
-                let is_lasting = matches!(refusal, Refusal::MaxDisk | Refusal::Storage | Refusal::Stalled);
+                let is_lasting = matches!(
+                    refusal,
+                    Refusal::MaxDisk | Refusal::Storage | Refusal::Stalled | Refusal::TooManySegments
+                );
                 return self.set_timer(key, if is_lasting { delay } else { delay.min(MAX_WAIT) });
             }
             Interruption::Source(code) => {

@@ -37,7 +37,7 @@ pub struct ProtobufSchema {
     /// The text that the client sent, with its comments, or the printed form of the descriptor that it sent.
     text: String,
     /// A construct that the libraries refuse, in this file or in an import.
-    leniency: Option<&'static str>,
+    level_2_syntax: Option<&'static str>,
 }
 
 impl ProtobufSchema {
@@ -90,7 +90,7 @@ impl Schema for ProtobufSchema {
         let moved = if numbering::is_marked(&source.text) { MovedEntries::Implicit } else { MovedEntries::None };
         let (file, imports) = loader.load_schema(&source.text, moved)?;
         if !load::is_descriptor(&source.text) {
-            return Ok(Self { file, imports, text: source.text.clone(), leniency: loader.leniency });
+            return Ok(Self { file, imports, text: source.text.clone(), level_2_syntax: loader.level_2_syntax });
         }
         // A descriptor can express more than text can, and a registry stores the text.
         let invalid = |reason: &str| Error(format!("the file descriptor has no equivalent .proto text: {reason}"));
@@ -100,7 +100,7 @@ impl Schema for ProtobufSchema {
         if print::identity(&file, &imports, false) != identity {
             return Err(invalid("expected a descriptor that a Protobuf compiler generated"));
         }
-        Ok(Self { file, imports, text, leniency: loader.leniency })
+        Ok(Self { file, imports, text, level_2_syntax: loader.level_2_syntax })
     }
 
     fn text(&self, normalize: bool) -> String {
@@ -116,7 +116,8 @@ impl Schema for ProtobufSchema {
     }
 
     fn level_2_syntax(&self) -> Option<&'static str> {
-        self.leniency.or_else(|| numbering::is_marked(&self.text).then_some("Corelog's comment on message indexes"))
+        self.level_2_syntax
+            .or_else(|| numbering::is_marked(&self.text).then_some("Corelog's comment on message indexes"))
     }
 
     fn incompatibilities(&self, writer: &Self) -> Vec<Incompatibility> {

@@ -17,6 +17,7 @@ pub mod hung_disks;
 pub mod journal_bypass;
 pub mod max_disk;
 pub mod removal;
+mod segment_memory;
 pub(super) mod tails;
 
 use std::path::PathBuf;
@@ -91,7 +92,7 @@ impl LogStore {
             tails: Tails::new(context),
             producers: ProducerMemory::new(context.io.clone(), &context.memory_budget, retry_window),
             lag_memory: SpareMemory::new(&context.memory_budget, Memory::Lag),
-            dirty_logs: DirtyLogs::default(),
+            dirty_logs: DirtyLogs::new(&context.memory_budget),
             log_start_advanced: Notify::default(),
             drained,
             housekeeping_due: Notify::default(),

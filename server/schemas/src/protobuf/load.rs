@@ -68,13 +68,19 @@ pub(super) struct Loader<'a> {
     /// The files whose imports are being loaded, outermost first.
     chain: Vec<String>,
     /// A construct in the loaded files that the libraries refuse.
-    pub(super) leniency: Option<&'static str>,
+    pub(super) level_2_syntax: Option<&'static str>,
 }
 
 impl<'a> Loader<'a> {
     /// If two references have the same name, the later one counts.
     pub(super) fn new(references: &'a [Referenced]) -> Self {
-        Self { references, pool: DescriptorPool::new(), exports: BTreeMap::new(), chain: Vec::new(), leniency: None }
+        Self {
+            references,
+            pool: DescriptorPool::new(),
+            exports: BTreeMap::new(),
+            chain: Vec::new(),
+            level_2_syntax: None,
+        }
     }
 
     /// Compiles the schema's own file. Returns it with its declared imports.
@@ -87,13 +93,13 @@ impl<'a> Loader<'a> {
         let imports = self.load_imports(SCHEMA_FILE, &parsed.proto)?;
         let encoded = self.flatten_imports(SCHEMA_FILE, parsed, &imports);
         let mut pool = self.pool.clone();
-        self.leniency = add_file(&mut pool, SCHEMA_FILE, encoded, &imports)?.or(self.leniency);
+        self.level_2_syntax = add_file(&mut pool, SCHEMA_FILE, encoded, &imports)?.or(self.level_2_syntax);
         let file = pool.get_file_by_name(SCHEMA_FILE).expect("the file was just added");
         Ok((file, imports))
     }
 
     fn load_imports(&mut self, name: &str, proto: &FileDescriptorProto) -> Result<Vec<Import>, Error> {
-        self.leniency = self.leniency.or_else(|| lenient::refused_names(proto));
+        self.level_2_syntax = self.level_2_syntax.or_else(|| lenient::refused_names(proto));
         self.chain.push(name.to_owned());
         let mut imports = declared_imports(proto);
         // Confluent's registry looks for a type in all references, whatever their names. A file's own precede it.
@@ -105,7 +111,7 @@ impl<'a> Loader<'a> {
                 let substitutes = BTreeSet::from_iter(unnamed.by_ref().cloned());
                 substitutes.iter().try_for_each(|it| self.load_import(it).map(drop))?;
                 import.substitutes = Some(Vec::from_iter(substitutes));
-                self.leniency = Some("an import without a reference of that name");
+                self.level_2_syntax = Some("an import without a reference of that name");
             }
         }
         self.chain.pop();
@@ -126,7 +132,7 @@ impl<'a> Loader<'a> {
         let Some(parsed) = self.open(name)? else { return Ok(false) };
         let imports = self.load_imports(name, &parsed.proto)?;
         let encoded = self.flatten_imports(name, parsed, &imports);
-        self.leniency = add_file(&mut self.pool, name, encoded, &imports)?.or(self.leniency);
+        self.level_2_syntax = add_file(&mut self.pool, name, encoded, &imports)?.or(self.level_2_syntax);
         let exports = self.visible_files(imports.iter().filter(|it| it.kind == ImportKind::Public));
         self.exports.insert(name.to_owned(), exports);
         Ok(true)
@@ -168,7 +174,7 @@ impl<'a> Loader<'a> {
     }
 }
 
-/// Returns the leniency that the file has needed, if any.
+/// Returns the syntax of level 2 that the file has needed, if any.
 fn add_file(
     pool: &mut DescriptorPool,
     name: &str,

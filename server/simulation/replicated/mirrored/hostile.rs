@@ -1,7 +1,11 @@
 //! A hostile source: a relay in front of a real broker changes its responses, or delays a request.
 
+use std::ops::Range;
+
 use engine::mirror::api::Action;
 use engine_metadata::metadata::mirrors::StopReason;
+use wire::record::batch::set_base_offset;
+use wire::record::crc;
 
 use super::pair::{Pair, TOPIC};
 use super::relay::{Relay, Tampering};
@@ -66,6 +70,33 @@ fn corrupt_or_unordered_batch_stops_the_partition() {
         expected.split_off(&12);
         assert_eq!(pair.mirror.read(TOPIC).batches, expected);
     }
+}
+
+/// M8: each of these small batches spans all the offsets of a segment.
+#[test]
+#[ignore = "long"]
+fn segments_of_a_copy_stay_within_the_memory_budget() {
+    const BATCHES: i64 = 12_000;
+    const CRC: Range<usize> = 17..21;
+    const LAST_OFFSET_DELTA: Range<usize> = 23..27;
+    let pair = add_changed_batches(|all| {
+        let Some(first) = all.iter().position(|batch| batch[7] == 10) else { return };
+        let mut wide = all.split_off(first).swap_remove(0);
+        wide[LAST_OFFSET_DELTA].copy_from_slice(&i32::MAX.to_be_bytes());
+        let checksum = crc::of(&wide[CRC.end..]);
+        wide[CRC].copy_from_slice(&checksum.to_be_bytes());
+        for index in 0..BATCHES {
+            set_base_offset(&mut wide, 10 + (index << 31));
+            all.push(wide.clone());
+        }
+    });
+    pair.mirror.wait_for_stop();
+    let segments = pair.mirror.offsets(TOPIC).end >> 31;
+    assert!((1_000..BATCHES).contains(&segments), "the copy has {segments} segments");
+
+    pair.source.create_topic("other", &[1], &[]);
+    pair.source.produce_to("other", 5, 10);
+    pair.assert_equal("other");
 }
 
 #[test]

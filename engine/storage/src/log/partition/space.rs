@@ -12,6 +12,8 @@ pub(crate) struct DiskAccount {
     /// The log's current contribution to the core's disk usage, in bytes.
     counted_bytes: u64,
     unremoved_bytes: u64,
+    /// The number of the log's segments whose metadata counts against the core's memory budget.
+    pub(crate) charged_segments: usize,
 }
 
 impl DiskAccount {
@@ -53,6 +55,13 @@ impl<'a> DiskUsage<'a> {
     /// topic is deleted.
     pub(crate) fn stored_bytes(self) -> u64 {
         self.retained_segments().map(|segment| segment.size).sum()
+    }
+
+    /// Returns the number of segments, plus one for each 2³¹ offsets that are only in the journal, because a segment
+    /// spans no more than that. Returns 0 if the topic is deleted.
+    pub(crate) fn expected_segments(self) -> usize {
+        let undrained_offsets = (self.log.log_end_offset() - self.log.drained_end_offset).max(0);
+        if self.log.deleted { 0 } else { self.log.segments.len() + (undrained_offsets >> 31) as usize }
     }
 
     fn retained_segments(self) -> impl Iterator<Item = &'a Segment> {

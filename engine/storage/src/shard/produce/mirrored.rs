@@ -78,6 +78,9 @@ pub enum Refusal {
     /// The shard has no memory for the state of another transaction.
     #[error("the source has more open transactions than fit into --memory")]
     TooManyTransactions,
+    /// The shard has no memory for the metadata of more segments.
+    #[error("the copy has more segments than fit into --memory; raise --memory, or delete records on the source")]
+    TooManySegments,
 }
 
 /// The fields of a batch's header by which a mirror recognizes it.
@@ -281,6 +284,7 @@ impl Shard {
         is_mirroring: bool,
     ) -> Result<i64, Refusal> {
         let size = batch.total_size();
+        let partitions = self.context.partitions.borrow().len();
         let append = |partition: &mut Partition| {
             self.check_can_append(partition, is_mirroring)?;
             let mut log = partition.log.borrow_mut();
@@ -300,6 +304,11 @@ impl Shard {
             };
             if !has_memory {
                 return Err(Refusal::TooManyTransactions);
+            }
+            let segment_memory = &self.store.dirty_logs.segment_memory;
+            segment_memory.update(&mut log);
+            if is_mirroring && !segment_memory.admits_copy(&log, partitions) {
+                return Err(Refusal::TooManySegments);
             }
             self.journal_bypass.route(&partition.log, &mut log, size);
             let appended = log.append(&self.context.journal, batch, at.epoch);

@@ -11,12 +11,14 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 
+use engine_runtime::memory::MemoryBudget;
+
+use super::segment_memory::SegmentMemory;
 use crate::log::partition::{DirtyList, SharedLog};
 use crate::log::{Log, PartitionId};
 
 /// The logs of a shard with pending background work: records to write to segments, old files to delete, or changes to
 /// checkpoint.
-#[derive(Default)]
 pub(crate) struct DirtyLogs {
     /// The logs with pending background work: records to copy from the write-ahead journal to segment files, or
     /// segments to delete. The task that does this work checks them on every iteration.
@@ -29,9 +31,22 @@ pub(crate) struct DirtyLogs {
     bytes: Cell<u64>,
     /// For each compacted log that has records, the size in bytes of its largest possible compaction output.
     compaction_bytes: RefCell<BTreeMap<PartitionId, u64>>,
+    /// Updated together with `bytes`.
+    pub(crate) segment_memory: SegmentMemory,
 }
 
 impl DirtyLogs {
+    pub(super) fn new(memory: &MemoryBudget) -> DirtyLogs {
+        DirtyLogs {
+            busy: RefCell::default(),
+            changed: RefCell::default(),
+            unsampled: RefCell::default(),
+            bytes: Cell::default(),
+            compaction_bytes: RefCell::default(),
+            segment_memory: SegmentMemory::new(memory),
+        }
+    }
+
     /// Starts tracking a log. It is marked as changed, because no checkpoint has recorded its current state yet.
     pub(crate) fn add(&self, shared: &SharedLog) {
         self.mark_dirty(shared, &mut shared.borrow_mut());
@@ -79,6 +94,7 @@ impl DirtyLogs {
 
     /// Updates the total size of the shard's segments to reflect the current size of `log`.
     pub(crate) fn update_size(&self, log: &mut Log) {
+        self.segment_memory.update(log);
         let allocated = log.disk_usage().allocated_bytes();
         let before = self.bytes.replace(log.disk_account.recount(self.bytes.get(), allocated));
         if before != self.bytes.get() {

@@ -74,7 +74,6 @@ fn corrupt_or_unordered_batch_stops_the_partition() {
 
 /// M8: each of these small batches spans all the offsets of a segment.
 #[test]
-#[ignore = "long"]
 fn segments_of_a_copy_stay_within_the_memory_budget() {
     const BATCHES: i64 = 12_000;
     const CRC: Range<usize> = 17..21;

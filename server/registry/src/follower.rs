@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine::node::schema_log::{self, LogReply, LogRequest, Page, ReadPosition, TOPIC};
+use engine::node::schema_log::{self, LogReply, LogRequest, Page, ReadPosition, TOPIC, Writer};
 use engine_metadata::metadata::schema_ids::MAX_RESERVED_END;
 use wire::protocol::ApiError;
 
@@ -68,7 +68,7 @@ impl View {
     ///
     /// # Errors
     /// If the controller has not confirmed the reservation.
-    pub async fn reserve_used_ids(&self, brokers: &impl Brokers) -> Result<(), ApiError> {
+    pub(crate) async fn reserve_used_ids(&self, brokers: &impl Brokers) -> Result<(), ApiError> {
         self.reserve_ids(brokers, self.state.used_ids_end()).await
     }
 
@@ -79,6 +79,10 @@ impl View {
         }
         let is_short = |page: &&Page| page.reserved_ids.is_some_and(|ids| ids.end.max(1) < end.min(MAX_RESERVED_END));
         let Some(page) = self.page.as_ref().filter(is_short) else { return Ok(()) };
+        self.request_reservation(brokers, page, end).await
+    }
+
+    async fn request_reservation(&self, brokers: &impl Brokers, page: &Page, end: i64) -> Result<(), ApiError> {
         let request = LogRequest::ReserveIds { topic_id: page.end.topic_id.clone(), end };
         brokers.call(self.leader, &request, &[]).await.map(drop)
     }
@@ -96,6 +100,8 @@ pub struct Follower {
     complete_at: Duration,
     /// True once the state has reached the end of the log since it was last empty.
     has_loaded: bool,
+    /// The id of the last topic whose first reservation this follower has made.
+    reserved_topic_id: Option<String>,
 }
 
 impl Default for Follower {
@@ -107,6 +113,7 @@ impl Default for Follower {
             leader: None,
             complete_at: Duration::ZERO,
             has_loaded: false,
+            reserved_topic_id: None,
         }
     }
 }
@@ -116,6 +123,23 @@ pub(crate) fn describe(error: &ApiError) -> String {
 }
 
 impl Follower {
+    /// Reserves the ids of `view` that have no reservation (G11). The registry's own topic makes one reservation even
+    /// if it needs no id, because the controller protects the topic from deletion until then.
+    ///
+    /// # Errors
+    /// If the controller has not confirmed the reservation.
+    pub async fn reserve_used_ids(&mut self, view: &View, brokers: &impl Brokers) -> Result<(), ApiError> {
+        let needs_first = |page: &&Page| {
+            page.writer == Writer::Corelog
+                && page.reserved_ids.is_some_and(|ids| ids.start == ids.end)
+                && self.reserved_topic_id.as_ref() != Some(&page.end.topic_id)
+        };
+        let Some(page) = view.page.as_ref().filter(needs_first) else { return view.reserve_used_ids(brokers).await };
+        view.request_reservation(brokers, page, view.state.used_ids_end()).await?;
+        self.reserved_topic_id = Some(page.end.topic_id.clone());
+        Ok(())
+    }
+
     /// Reads to the end of the topic, and publishes the view. It has every change that was acknowledged before the call.
     ///
     /// # Errors

@@ -161,7 +161,9 @@ impl SharedStore {
             let delay = error.as_ref().map(|error| if is_transient(error) { RETRY_DELAY } else { FAILURE_DELAY });
             self.progress().error = error;
             self.attempted.notify_waiters();
-            if result.is_ok_and(|view| now() >= next_reservation && block_on(view.reserve_used_ids(&reader)).is_err()) {
+            if result.is_ok_and(|view| {
+                now() >= next_reservation && block_on(follower.reserve_used_ids(&view, &reader)).is_err()
+            }) {
                 next_reservation = now() + FAILURE_DELAY;
             }
             release_free_memory();

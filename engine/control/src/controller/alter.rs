@@ -17,7 +17,7 @@ use engine_metadata::metadata::records::MetadataRecord;
 use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use super::request::{ConfigChange, ConfigResource, Setting, occurrences};
-use super::{Context, mirrors, remote, topics};
+use super::{Context, mirrors, remote, schemas, topics};
 
 /// The code of the IncrementalAlterConfigs operation that sets a value.
 pub const SET: i8 = 0;
@@ -119,6 +119,7 @@ fn records(
     }
     if let TargetKind::Topic(id) = target.kind {
         mirrors::check_configs(context, id, &configs)?;
+        schemas::check_configs(context.image, id, &configs)?;
         remote::check_configs(context, &context.image.topics[&id].name, &target.current, &configs)?;
         records.extend(remote::on_configs_changed(context, id, &configs));
     }

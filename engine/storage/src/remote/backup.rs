@@ -281,7 +281,7 @@ impl SavedMetadata {
             cluster_id: image.cluster_id.clone(),
             brokers: image.brokers.keys().copied().collect(),
             next_producer_id: image.next_producer_id,
-            schema_ids_end: Some(image.schema_ids.end).filter(|end| *end > 0),
+            schema_ids_end: Some(image.schema_ids.end).filter(|end| *end > 1),
             ..SavedMetadata::default()
         };
         for topic in image.topics.values().filter(|topic| !is_internal(&topic.name)) {

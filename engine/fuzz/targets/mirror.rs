@@ -41,6 +41,7 @@ fuzz_target!(|input: &[u8]| {
         first_open_offset: None,
         delete_retention_ms: (how & 2 != 0).then_some(0),
         is_short_of_space: false,
+        has_too_many_segments: false,
     };
     let mut copy = PartitionCopy::default();
     let mut position = Position::INITIAL;

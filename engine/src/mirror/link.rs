@@ -331,8 +331,11 @@ impl Link {
         partition.asked_end = log.end;
         let source_start = partition.copy.wanted_start().min(log.end);
         let required_start = partition.copy.required_start(mirroring.image().mirrors.position(at.id));
+        // A paused copy stores no round. Unlike a full disk, too many segments stop only copies, so the records that a
+        // damaged source has deleted are worth the pause.
+        let needs_deletion = log.is_short_of_space || (log.has_too_many_segments && !self.copier.has_diverged.get());
         // At level 1, the links between brokers cannot carry the release of a start.
-        let can_wait = !log.is_short_of_space && features::version(&mirroring.image()) >= Version::V2;
+        let can_wait = !needs_deletion && features::version(&mirroring.image()) >= Version::V2;
         let released = match can_wait {
             true => partition.report.released_start.get().max(required_start).max(log.start),
             false => source_start,

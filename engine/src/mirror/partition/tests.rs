@@ -74,6 +74,7 @@ fn log_to(end: i64) -> MirroredLog {
         first_open_offset: None,
         delete_retention_ms: None,
         is_short_of_space: false,
+        has_too_many_segments: false,
     }
 }
 

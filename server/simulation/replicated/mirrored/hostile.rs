@@ -98,6 +98,27 @@ fn segments_of_a_copy_stay_within_the_memory_budget() {
     pair.assert_equal("other");
 }
 
+/// M6: the log start must not wait for group offsets, which wait for the refused records.
+#[test]
+#[ignore = "long"]
+fn copy_with_too_many_segments_follows_a_deletion() {
+    const BATCHES: i64 = 8_000;
+    let pair = Pair::in_sync(&[("internal.segment.bytes", "1000")]);
+    pair.source.commit_offset(0);
+    pair.source.produce_to(TOPIC, BATCHES as usize, 600);
+    pair.world.run_for(ms(20_000));
+    pair.source.produce(1);
+    let end = pair.source.offsets(TOPIC).end;
+    pair.source.commit_offset(end);
+    pair.world.run_for(ms(10_000));
+    let copied_end = pair.mirror.offsets(TOPIC).end;
+    assert!((1_000..end).contains(&copied_end), "the copy ends at {copied_end}");
+
+    assert!(!pair.source.delete_records(copied_end - 10).is_error());
+    pair.world.run_for(ms(30_000));
+    assert_eq!(pair.mirror.offsets(TOPIC), copied_end - 10..end);
+}
+
 #[test]
 #[ignore = "long"]
 fn oversized_or_endless_response_ends_only_its_connection() {

@@ -50,6 +50,8 @@ pub struct MirroredLog {
     pub delete_retention_ms: Option<i64>,
     /// True if the leader's disk is full, or `--max-disk` needs space to be freed.
     pub is_short_of_space: bool,
+    /// True if an append would fail with [`Refusal::TooManySegments`].
+    pub has_too_many_segments: bool,
 }
 
 /// The reason why a mirror cannot change a log now. Each can pass.
@@ -79,7 +81,10 @@ pub enum Refusal {
     #[error("the source has more open transactions than fit into --memory")]
     TooManyTransactions,
     /// The shard has no memory for the metadata of more segments.
-    #[error("the copy has more segments than fit into --memory; raise --memory, or delete records on the source")]
+    #[error(
+        "the copy is paused, because the partitions of its shard have more segments than fit into --memory; raise \
+         --memory, or delete records of the topics with the most segments"
+    )]
     TooManySegments,
 }
 
@@ -137,6 +142,7 @@ impl Shard {
     /// # Errors
     /// If this broker is not its leader, or it has been sealed.
     pub fn mirrored_log(&self, at: Leadership) -> Result<MirroredLog, Refusal> {
+        let partitions = self.context.partitions.borrow().len();
         let describe = |partition: &mut Partition| {
             let mut log = partition.log.borrow_mut();
             let decided = log.bounds().decided;
@@ -148,6 +154,7 @@ impl Shard {
                 first_open_offset: log.producers().first_open_offset_beyond(decided).map(|first| first.max(decided)),
                 delete_retention_ms: log.config().compaction.map(|it| it.delete_retention_ms),
                 is_short_of_space: partition.data_dir().is_short(),
+                has_too_many_segments: !self.store.dirty_logs.segment_memory.admits_copy(&log, partitions),
             })
         };
         self.as_leader(at, describe)?.ok_or(Refusal::Changed)

@@ -331,8 +331,8 @@ impl Link {
         partition.asked_end = log.end;
         let source_start = partition.copy.wanted_start().min(log.end);
         let required_start = partition.copy.required_start(mirroring.image().mirrors.position(at.id));
-        // A paused copy stores no round. Unlike a full disk, too many segments stop only copies, so the records that a
-        // damaged source has deleted are worth the pause.
+        // A paused copy stores no group offsets, so its log start cannot wait for them (M6). If the source has
+        // diverged, a copy with too many segments stays paused, because only the copy may still have those records.
         let needs_deletion = log.is_short_of_space || (log.has_too_many_segments && !self.copier.has_diverged.get());
         // At level 1, the links between brokers cannot carry the release of a start.
         let can_wait = !needs_deletion && features::version(&mirroring.image()) >= Version::V2;

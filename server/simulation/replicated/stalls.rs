@@ -313,22 +313,25 @@ fn resumed_broker_lists_topic_created_during_pause() {
     });
 }
 
+/// Sends one record of an idempotent producer to `broker`. Returns the error, and the leader that the response names.
+fn send_sequence(client: &ScenarioClient<'_>, producer_id: i64, sequence: i32, broker: i32) -> (ErrorCode, i32) {
+    let (clients, partition_id) = (client.clients.clone(), client.partition_id);
+    client.cluster.world.block_on(client.cluster.clients, move |io| async move {
+        let batch = load::batch_of(&io, &[(0, Some(0))], (producer_id, 0, sequence), false);
+        let reply = clients.router(io, 0).request(broker, load::produce_request(partition_id, batch), 11).await;
+        let reply = reply.expect("the broker responds");
+        let reported = &reply.message::<ProduceResponse<'_>>().responses[0].partition_responses[0];
+        (error(reported.error_code), reported.current_leader.leader_id)
+    })
+}
+
 /// After an out-of-order error, librdkafka resends all unacknowledged batches under a new epoch, duplicating those
 /// already stored.
 #[test]
 fn batch_after_not_leader_rejection_gets_retriable_error() {
     with_three_idle(1, Topic::Short, |cluster, clients, _| {
         let client = ScenarioClient { cluster, clients, partition_id: (Topic::Short, 0) };
-        let send = |producer_id: i64, sequence: i32, broker: i32| {
-            let (clients, partition_id) = (clients.clone(), client.partition_id);
-            cluster.world.block_on(cluster.clients, move |io| async move {
-                let batch = load::batch_of(&io, &[(0, Some(0))], (producer_id, 0, sequence), false);
-                let reply = clients.router(io, 0).request(broker, load::produce_request(partition_id, batch), 11).await;
-                let reply = reply.expect("the broker responds");
-                let reported = &reply.message::<ProduceResponse<'_>>().responses[0].partition_responses[0];
-                (error(reported.error_code), reported.current_leader.leader_id)
-            })
-        };
+        let send = |producer_id, sequence, broker| send_sequence(&client, producer_id, sequence, broker);
         client.move_to(&[1, 2, 3], 3);
         assert_eq!(send(7, 0, 1).0, ErrorCode::None);
         // The log knows producer 7, and would accept any sequence from producer 8.
@@ -336,9 +339,52 @@ fn batch_after_not_leader_rejection_gets_retriable_error() {
         next.iter().for_each(|(id, at)| assert_eq!(send(*id, *at, 2), (ErrorCode::NotLeaderOrFollower, 1)));
         client.move_to(&[2, 1, 3], 3);
         for (id, at) in next {
-            let reported = [at + 1, at, at + 1, at + 3].map(|sequence| send(id, sequence, 2).0);
+            let reported = [at + 1, at, at + 1].map(|sequence| send(id, sequence, 2).0);
             let (retriable, accepted) = (ErrorCode::NotEnoughReplicas, ErrorCode::None);
-            assert_eq!(reported, [retriable, accepted, accepted, ErrorCode::OutOfOrderSequenceNumber]);
+            assert_eq!(reported, [retriable, accepted, accepted]);
         }
+        assert_eq!(send(8, 3, 2).0, ErrorCode::OutOfOrderSequenceNumber);
+    });
+}
+
+/// librdkafka can send new batches to a new leader before it has queued the batch that the old leader rejected.
+#[test]
+fn batch_that_overtakes_a_rejection_by_the_old_leader_gets_retriable_error() {
+    with_three_idle(1, Topic::Short, |cluster, clients, _| {
+        let client = ScenarioClient { cluster, clients, partition_id: (Topic::Short, 0) };
+        let send = |producer_id, sequence, broker| send_sequence(&client, producer_id, sequence, broker).0;
+        client.move_to(&[1, 2, 3], 3);
+        assert_eq!([7, 8].map(|id| send(id, 0, 1)), [ErrorCode::None; 2]);
+        client.move_to(&[2, 1, 3], 3);
+        assert_eq!(send(7, 1, 1), ErrorCode::NotLeaderOrFollower);
+        for id in [7, 8] {
+            assert_eq!([2, 3, 4, 5, 6].map(|at| send(id, at, 2)), [ErrorCode::NotEnoughReplicas; 5]);
+        }
+        assert_eq!(send(8, 2, 2), ErrorCode::OutOfOrderSequenceNumber, "a gap that remains must be reported");
+
+        assert_eq!([1, 2, 3, 4].map(|at| send(7, at, 2)), [ErrorCode::None; 4]);
+        assert_eq!(send(7, 6, 2), ErrorCode::NotEnoughReplicas, "batch 5 may have gone to the old leader too");
+        assert_eq!(send(7, 5, 2), ErrorCode::None);
+        assert_eq!(send(7, 7, 2), ErrorCode::OutOfOrderSequenceNumber);
+    });
+}
+
+/// If the second batch were accepted, librdkafka would report the first one as delivered too.
+#[test]
+fn second_batch_cannot_overtake_a_first_batch_that_another_broker_rejected() {
+    with_three_idle(1, Topic::Short, |cluster, clients, _| {
+        let client = ScenarioClient { cluster, clients, partition_id: (Topic::Short, 0) };
+        let send = |producer_id, sequence| send_sequence(&client, producer_id, sequence, 3).0;
+        client.move_to(&[1, 2], 2);
+        assert_eq!(send_sequence(&client, 7, 0, 2).0, ErrorCode::NotLeaderOrFollower);
+        client.move_to(&[3, 1, 2], 3);
+        let (retriable, accepted) = (ErrorCode::NotEnoughReplicas, ErrorCode::None);
+        assert_eq!([1, 0, 1].map(|at| send(7, at)), [retriable, accepted, accepted]);
+
+        // A producer whose state has expired continues a little later, and in order.
+        assert_eq!(send(8, 40), retriable);
+        cluster.world.block_on(cluster.clients, async |io| io.sleep(ms(1_000)).await);
+        assert_eq!([41, 40, 41].map(|at| send(8, at)), [retriable, accepted, accepted]);
+        assert_eq!(send(9, 40), accepted);
     });
 }

@@ -294,6 +294,9 @@ impl Partition {
         let mut log = self.log.borrow_mut();
         let end = log.log_end_offset();
         log.epochs().assign(epoch, end);
+        if is_change && self.replicated.is_some() {
+            self.role.rejections.on_elected(end);
+        }
         self.mirror.iter_mut().for_each(|mirror| **mirror = MirrorRole::new(mirror.seal, &log));
         // A mirror copies lost markers from its source again.
         let restores_markers = !self.is_mirroring() && !planted!(LostMarkerNotRestored);
@@ -688,7 +691,7 @@ impl Partition {
             match check {
                 SequenceCheck::Append => {
                     if !log.producers().contains(producer.id)
-                        && let Some(error) = self.role.rejections.hold_back(&incoming)
+                        && let Some(error) = self.role.rejections.check_unknown_producer(&incoming)
                     {
                         return rejected(error);
                     }
@@ -700,8 +703,8 @@ impl Partition {
                     }
                     self.role.rejections.on_accepted(&incoming);
                 }
-                SequenceCheck::Reject(gap @ ErrorCode::OutOfOrderSequenceNumber) => {
-                    return rejected(self.role.rejections.hold_back(&incoming).unwrap_or(gap));
+                SequenceCheck::Reject(ErrorCode::OutOfOrderSequenceNumber) => {
+                    return rejected(self.role.rejections.out_of_order_error(&incoming, log.producers()));
                 }
                 SequenceCheck::Reject(error) => return rejected(error),
                 SequenceCheck::Duplicate(original) => {

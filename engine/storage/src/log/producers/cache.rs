@@ -359,7 +359,7 @@ impl ProducerMemory {
         self.0.core.as_ref().is_some_and(|core| end_ms <= core.io.wall_clock_ms())
     }
 
-    pub(super) fn now(&self) -> Instant {
+    pub(crate) fn now(&self) -> Instant {
         self.0.core.as_ref().map_or(Instant::default(), |core| core.io.now())
     }
 }

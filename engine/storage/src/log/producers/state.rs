@@ -260,6 +260,11 @@ fn next_sequence(last: i32) -> i32 {
     if last == i32::MAX { 0 } else { last + 1 }
 }
 
+/// Returns the first sequence number of a known producer's next batch in `epoch`. Each new epoch starts at 0.
+fn next_sequence_of(producer: &Producer, epoch: i16) -> i32 {
+    producer.batches().last().filter(|_| epoch == producer.epoch).map_or(0, |last| next_sequence(last.last_sequence))
+}
+
 impl ProducerStates {
     /// Restores the producer state loaded from a checkpoint.
     pub(in crate::log) fn restore(mut saved: ProducerChanges) -> ProducerStates {
@@ -428,15 +433,21 @@ impl ProducerStates {
                 false => SequenceCheck::Duplicate(*original),
             };
         }
-        let last = producer.batches().last().filter(|_| batch.epoch == producer.epoch);
-        // A known producer must start each new epoch at sequence 0.
-        if numbered && batch.first_sequence != last.map_or(0, |last| next_sequence(last.last_sequence)) {
+        if numbered && batch.first_sequence != next_sequence_of(producer, batch.epoch) {
             return SequenceCheck::Reject(ErrorCode::OutOfOrderSequenceNumber);
         }
         if producer.open_since.is_some() && !batch.transactional {
             return SequenceCheck::Reject(ErrorCode::InvalidTxnState);
         }
         SequenceCheck::Append
+    }
+
+    /// Returns the sequence number that `batch` should begin with, and the offset of the oldest batch that is remembered
+    /// for its producer. Returns `None` if no batch is remembered.
+    pub(crate) fn expected_sequence(&self, batch: &IncomingBatch) -> Option<(i32, i64)> {
+        let states = self.states.borrow();
+        let producer = states.newest(batch.producer_id)?;
+        Some((next_sequence_of(producer, batch.epoch), producer.batches().first()?.base_offset))
     }
 
     /// Checks that the leader can tell whether a client's batch is a duplicate, now and at its retries. `check` is the

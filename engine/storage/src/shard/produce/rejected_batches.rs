@@ -9,10 +9,17 @@
 //! The batches in flight after the rejected one also get a retriable error. Given Kafka's
 //! `OUT_OF_ORDER_SEQUENCE_NUMBER`, librdkafka would bump its epoch and resend every unacknowledged batch, including
 //! ones already stored. A transactional producer would have to abort its transaction.
+//!
+//! A new leader has not seen every rejection: the batch may have gone to the old leader, or have arrived before this
+//! broker had a replica. It therefore presumes a rejection in two cases:
+//! - A known producer skips sequence numbers, and one of its last five batches precedes the election. A producer has at
+//!   most five batches in flight, so after five newer ones, none is left at the old leader.
+//! - An unknown producer does not begin at sequence 0, within [`FIRST_BATCH_WAIT`] of the election.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::time::Duration;
 
 use engine_runtime::io::Instant;
 use engine_runtime::limits::PRODUCER_ADMISSION_BYTES;
@@ -20,20 +27,33 @@ use wire::protocol::ErrorCode;
 use wire::record::batch::NO_SEQUENCE;
 
 use crate::log::producers::cache::{LruHandle, ProducerMemory, ProducerStore};
-use crate::log::producers::state::IncomingBatch;
+use crate::log::producers::state::{IncomingBatch, ProducerStates};
 
 /// Maximum number of a producer's later batches that are held back while the broker waits for it to resend a rejected
 /// batch. Holding back means answering with a retriable error.
 ///
 /// A few such batches are normal, because they were already in flight. More suggest that records were really lost, so
 /// they get `OUT_OF_ORDER_SEQUENCE_NUMBER`.
-const MAX_HELD_BACK: u8 = 4;
+const MAX_HELD_BACK: u8 = 5;
+
+/// How long a new leader requires unknown producers to begin at sequence 0. The time is short, because it also delays
+/// producers whose state has expired or whose topic was created again.
+const FIRST_BATCH_WAIT: Duration = Duration::from_secs(1);
 
 /// Tracks, per producer, the first batch that a partition rejected with a retriable error, so that later batches cannot
 /// overtake its retry.
 pub(crate) struct Rejections {
     rejected: Rc<RefCell<RejectedSequences>>,
     memory: ProducerMemory,
+    /// `None` on a single node, and until this replica first leads.
+    election: Option<Election>,
+}
+
+/// The moment at which a replica last became the leader.
+#[derive(Clone, Copy)]
+struct Election {
+    time: Instant,
+    log_end_offset: i64,
 }
 
 /// The rejected batch that each producer must resend before its later batches are accepted, by producer id. Each value
@@ -57,7 +77,12 @@ impl Rejections {
     /// Creates an empty tracker of rejected batches. Its entries count towards `memory`, the budget for producer state,
     /// and may be evicted when that is used up.
     pub(crate) fn new(memory: ProducerMemory) -> Rejections {
-        Rejections { rejected: Rc::default(), memory }
+        Rejections { rejected: Rc::default(), memory, election: None }
+    }
+
+    /// Records that this replica has become the leader in a cluster.
+    pub(crate) fn on_elected(&mut self, log_end_offset: i64) {
+        self.election = Some(Election { time: self.memory.now(), log_end_offset });
     }
 
     /// Records that a batch was rejected and will be resent, so that the producer's later batches are not appended
@@ -66,11 +91,17 @@ impl Rejections {
         if producer_id < 0 || first_sequence == NO_SEQUENCE {
             return;
         }
+        let sequence = self.awaited_sequence(producer_id, epoch).map_or(first_sequence, |it| it.min(first_sequence));
+        self.await_sequence(producer_id, epoch, sequence);
+    }
+
+    fn awaited_sequence(&self, producer_id: i64, epoch: i16) -> Option<i32> {
+        let &(known, sequence, ..) = self.rejected.borrow().0.get(&producer_id)?;
+        (known == epoch).then_some(sequence)
+    }
+
+    fn await_sequence(&mut self, producer_id: i64, epoch: i16, sequence: i32) {
         let known = self.rejected.borrow().0.get(&producer_id).copied();
-        let sequence = match known {
-            Some((known, sequence, ..)) if known == epoch => sequence.min(first_sequence),
-            _ => first_sequence,
-        };
         let slot = match known {
             Some((.., slot)) => {
                 self.memory.touch(slot, false, PRODUCER_ADMISSION_BYTES, PRODUCER_ADMISSION_BYTES);
@@ -82,9 +113,31 @@ impl Rejections {
         self.memory.evict_to_limit();
     }
 
+    /// Checks a batch of a producer that the log does not know. Returns the error to respond with, or `None` if `batch`
+    /// may proceed.
+    pub(crate) fn check_unknown_producer(&mut self, batch: &IncomingBatch) -> Option<ErrorCode> {
+        if batch.first_sequence > 0 && self.election.is_some_and(|it| self.memory.now() < it.time + FIRST_BATCH_WAIT) {
+            self.record(batch.producer_id, batch.epoch, batch.first_sequence);
+            return Some(ErrorCode::NotEnoughReplicas);
+        }
+        self.hold_back(batch)
+    }
+
+    /// Returns the error for a batch that does not continue its producer's sequence in `producers`.
+    pub(crate) fn out_of_order_error(&mut self, batch: &IncomingBatch, producers: &ProducerStates) -> ErrorCode {
+        if let Some((expected, oldest_offset)) = producers.expected_sequence(batch)
+            && batch.first_sequence > expected
+            && self.election.is_some_and(|it| oldest_offset < it.log_end_offset)
+            && self.awaited_sequence(batch.producer_id, batch.epoch) != Some(expected)
+        {
+            self.await_sequence(batch.producer_id, batch.epoch, expected);
+        }
+        self.hold_back(batch).unwrap_or(ErrorCode::OutOfOrderSequenceNumber)
+    }
+
     /// Checks whether `batch` must be refused because the producer has yet to resend an earlier, rejected batch.
     /// Returns the error to respond with, or `None` if `batch` may proceed.
-    pub(crate) fn hold_back(&mut self, batch: &IncomingBatch) -> Option<ErrorCode> {
+    fn hold_back(&mut self, batch: &IncomingBatch) -> Option<ErrorCode> {
         let mut rejected = self.rejected.borrow_mut();
         let (epoch, sequence, held_back, _) = rejected.0.get_mut(&batch.producer_id)?;
         if *epoch != batch.epoch || batch.first_sequence <= *sequence {

@@ -92,15 +92,17 @@ impl Rejections {
             return;
         }
         let sequence = self.awaited_sequence(producer_id, epoch).map_or(first_sequence, |it| it.min(first_sequence));
-        self.await_sequence(producer_id, epoch, sequence);
+        self.set_awaited_sequence(producer_id, epoch, sequence);
     }
 
+    /// Returns the first sequence number of the batch that the producer must resend in `epoch`, if there is one.
     fn awaited_sequence(&self, producer_id: i64, epoch: i16) -> Option<i32> {
         let &(known, sequence, ..) = self.rejected.borrow().0.get(&producer_id)?;
         (known == epoch).then_some(sequence)
     }
 
-    fn await_sequence(&mut self, producer_id: i64, epoch: i16, sequence: i32) {
+    /// Sets the batch that the producer must resend, and restarts the count of batches that were held back.
+    fn set_awaited_sequence(&mut self, producer_id: i64, epoch: i16, sequence: i32) {
         let known = self.rejected.borrow().0.get(&producer_id).copied();
         let slot = match known {
             Some((.., slot)) => {
@@ -130,7 +132,7 @@ impl Rejections {
             && self.election.is_some_and(|it| oldest_offset < it.log_end_offset)
             && self.awaited_sequence(batch.producer_id, batch.epoch) != Some(expected)
         {
-            self.await_sequence(batch.producer_id, batch.epoch, expected);
+            self.set_awaited_sequence(batch.producer_id, batch.epoch, expected);
         }
         self.hold_back(batch).unwrap_or(ErrorCode::OutOfOrderSequenceNumber)
     }

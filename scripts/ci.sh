@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
-# The checks that must pass before a merge. Every step always runs, and a step that cannot run fails.
+# The checks that must pass before a merge. A step that cannot run fails.
 # Ends with a table of steps and times. Longer checks are in nightly.sh.
 # Needs root, for loop devices and to install Debian packages. The workspace tests run as an ordinary user.
-#   scripts/ci.sh           run all steps
+#   scripts/ci.sh           run the default steps, which must end within 90 minutes on a slow machine with two CPUs
+#   scripts/ci.sh extra     run the other steps, after the default ones have built the binaries
 #   scripts/ci.sh STEP...   run the named steps; `scripts` stands for all steps that start the broker's binary
 # Environment (defaults in parentheses):
 #   BINARIES  folder with the binaries `corelog` and `loadgen` for those steps (target/debug)
@@ -57,24 +58,32 @@ step_migration() { timeout 900 scripts/chaos/mirror.sh migration; }
 step_schemas() { timeout 900 scripts/check/schemas.sh; }
 step_interop() { timeout 2100 scripts/interop/run.sh; }
 
-# These steps measure the broker, so they have the machine to themselves.
-QUIET_SCRIPTS=(flush-count loadgen)
-OTHER_SCRIPTS=(epoll bad-disk tiered-s3 scaling monitoring console migration schemas interop)
+DEFAULT_SCRIPTS=(epoll bad-disk tiered-s3 scaling monitoring migration interop)
+# These steps do not fit into the default run. nightly.sh covers them too.
+EXTRA_SCRIPTS=(loadgen console schemas)
+EXTRA_STEPS=("${EXTRA_SCRIPTS[@]}" quick-models doc)
 
 for name in "$@"; do
-  [[ $name == scripts || $(type -t "step_${name//-/_}") == function ]] || { echo "unknown step '$name'" >&2; exit 2; }
+  [[ $name == scripts || $name == extra || $(type -t "step_${name//-/_}") == function ]] ||
+    { echo "unknown step '$name'" >&2; exit 2; }
 done
 for name in "$@"; do
-  if [ "$name" = scripts ]; then run_steps "${QUIET_SCRIPTS[@]}" "${OTHER_SCRIPTS[@]}"; else run_steps "$name"; fi
+  case $name in
+    scripts) run_steps flush-count "${DEFAULT_SCRIPTS[@]}" "${EXTRA_SCRIPTS[@]}" ;;
+    extra) run_steps "${EXTRA_STEPS[@]}" ;;
+    *) run_steps "$name" ;;
+  esac
 done
 if [ $# = 0 ]; then
   run_steps packages format lint-scripts build
   # Tests of real processes mostly wait, so CPU-bound steps take the idle time.
-  run_steps_in_background quick-models clippy
+  run_steps_in_background clippy
   run_steps test long-unit-tests optimize long-tests
   wait
-  run_steps "${QUIET_SCRIPTS[@]}"
-  run_steps_in_background long-simulations doc check
-  run_steps "${OTHER_SCRIPTS[@]}"
+  # This step measures the broker, so it has the machine to itself.
+  run_steps flush-count
+  run_steps_in_background long-simulations check
+  run_steps "${DEFAULT_SCRIPTS[@]}"
+  echo "Not part of this run: ${EXTRA_STEPS[*]}. To run them: scripts/ci.sh extra"
 fi
 report

@@ -29,7 +29,7 @@ source scripts/lib/conda.sh
 export CARGO_INCREMENTAL=0 REQUIRE_IO_URING=1
 FIRST_SEED=${FIRST_SEED:-$(date +%s)000000}
 
-ALL_STEPS=(deny advisories models strict-tests release-scripts planted-bugs node-seeds log-seeds protocol-seeds
+ALL_STEPS=(deny advisories doc models strict-tests release-scripts planted-bugs node-seeds log-seeds protocol-seeds
   uneven-seeds cluster-seeds combined-seeds mirror-seeds schema-seeds gray-matrix large-failover requests http-requests
   http-api fuzz faults kill9 kill-streams flink burrow mirror rolling mixed-cluster acl-ranges storms gray power-cut
   large-machines old-kernel aarch64 machines many-cpus no-io-uring epoll log-cleanup redpanda tiered-azure cli explain
@@ -86,6 +86,7 @@ step_workflows() {
   install_from_conda actionlint actionlint
   actionlint
 }
+step_doc() { scripts/ci.sh doc; }
 step_models() { scripts/check/models.sh; }
 # In an optimized build, the limits on CPU time and stack size are not scaled.
 step_strict_tests() { test_both_tiers; }

@@ -22,3 +22,4 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: .ci/run
+      - run: .ci/run extra

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs the published comparison with Apache Kafka, RabbitMQ, ActiveMQ and NATS JetStream, and draws its report.
+# Compares Corelog with Apache Kafka, RabbitMQ, ActiveMQ and NATS JetStream, and draws its report.
 #
 # scripts/bench-peers.sh [OPTION...] [pipelines single fetch paper cluster]
 #   --help lists the options, and scripts/README.md explains the sections and the results.

@@ -1,4 +1,4 @@
-"""The cases of `bench.sh published`, and its pages and picture, which need only setup.json and sustained.csv."""
+"""The cases of `bench.sh published`, and its page and picture, which need only the files in the results folder."""
 
 import csv
 import json
@@ -14,6 +14,8 @@ from peers.results import number
 from volumes import CLOUD, XFS_OPTIONS
 
 SETUP = OUT / "setup.json"
+# Optional remarks of the person who made the run, such as the reason for repeating a case.
+NOTES = OUT / "notes.md"
 BROKERS = ("new", "base", "kafka")
 WITH_FLUSH = (*BROKERS, "kafka-flush")
 COLORS = {"new": charts.COLORS["corelog"], "base": charts.COLORS["earlier-corelog"], "kafka": charts.COLORS["kafka"],
@@ -174,6 +176,8 @@ class Report:
 
     def section(self, case):
         about = CASES[case]
+        if not any(self.runs(case, name) for name in about.contestants):
+            return [f"### {about.title}", f"Case `{case}` was not run."]
         cells = lambda name: [self.cell(case, name, metric, True) for metric in about.columns]
         rows = [[self.labels[name] + self.marks(case, name), *cells(name)] for name in about.contestants]
         text = table(["Broker", *map(METRICS.get, about.columns)], rows)
@@ -198,6 +202,7 @@ class Report:
                 "The command is `scripts/bench.sh published`; see the "
                 "[method](../../scripts/README.md#the-run-of-a-release). [sustained.csv](sustained.csv) has every run."
             ),
+            f"## Notes\n\n{NOTES.read_text().strip()}" if NOTES.exists() else None,
             "## Where another broker wins",
             table(header, losses, 3) if losses else "No other broker has a better median.",
             "## All results",

@@ -1,1 +1,1 @@
-"""Implements bench-peers.sh, the published comparison with Kafka, RabbitMQ, ActiveMQ and NATS JetStream."""
+"""Implements bench-peers.sh, the comparison with Kafka, RabbitMQ, ActiveMQ and NATS JetStream."""

@@ -59,7 +59,8 @@ step_schemas() { timeout 900 scripts/check/schemas.sh; }
 step_interop() { timeout 2100 scripts/interop/run.sh; }
 
 DEFAULT_SCRIPTS=(epoll bad-disk tiered-s3 scaling monitoring migration interop)
-# These steps do not fit into the default run. nightly.sh covers them too.
+# These steps do not fit into the default run. nightly.sh covers them too. The step `loadgen` measures the broker,
+# so it must not run beside a background step.
 EXTRA_SCRIPTS=(loadgen console schemas)
 EXTRA_STEPS=("${EXTRA_SCRIPTS[@]}" quick-models doc)
 

@@ -81,7 +81,8 @@
 #   BROKER        Corelog binary under test (in BENCH_BIN). NEW is another name, and takes precedence
 #   LOADGEN       loadgen binary (in BENCH_BIN)
 #   NEW_FLAGS     with BASE, SOLO or `sustained`, more flags for the binary under test, such as "--io epoll"
-#   BENCH_BIN     directory with corelog, loadgen, floor and journal-bench (target/release-lto)
+#   PROFILE       Cargo profile of the binaries (release-lto). BASE must be a build of the same profile
+#   BENCH_BIN     directory with corelog, loadgen, floor and journal-bench (target/PROFILE)
 #   BUDGETS=1     fail if a count exceeds its budget; otherwise the comparison is only printed
 #   OUT           results directory (bench-results/DATE-CPUS)
 #   DATA          data directory on the disk under test, deleted afterwards ($TMPDIR/corelog-bench)

@@ -131,7 +131,7 @@ def read(results, broker, minio):
         [256],
         "<= 1",
     )
-    if os.environ.get("PROFILE"):
+    if os.environ.get("PERF"):
         started, data = bench.loadgen(broker, "consume", TOPIC, "--until-end", "profiled"), DATA / "perf.data"
         subprocess.run(
             ["perf", "record", "-q", "-F", "999", "-p", str(broker.process.pid), "-o", data, "--", "sleep", "3"],

@@ -8,7 +8,7 @@
 #
 #   GB            size of the history for `read` and `interference` (5)
 #   JOIN_GB       size of the partition for `join` (2)
-#   PROFILE=1     `read` also profiles the broker; needs perf
+#   PERF=1        `read` also profiles the broker; needs perf
 # BROKER, LOADGEN, BENCH_BIN, OUT, DATA, ROUNDS and SECONDS_EACH are as for scripts/bench.sh.
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)

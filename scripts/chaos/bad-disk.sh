@@ -7,7 +7,7 @@
 set -euo pipefail
 source "$(dirname "$0")/../lib/loop-disk.sh"
 source "$ROOT/scripts/lib/python-client.sh"
-use_binary BROKER corelog release debug
+use_binary BROKER corelog release dev
 loop_disk 256M
 FLAGS=(--memory 64MiB --journal 32MiB)
 

@@ -25,10 +25,7 @@ if [ "${1:-}" != --list ]; then
     echo "gray.sh needs root, FUSE and loop devices" >&2
     exit 77
   fi
-  [ -n "${BROKER:-}" ] || (cd "$ROOT" && "${CARGO:-cargo}" build --release --quiet -p corelog -p corelog-loadgen)
-  use_binary BROKER corelog release
-  LOADGEN=${LOADGEN:-$(dirname "$BROKER")/loadgen}
-  use_binary LOADGEN loadgen release
+  build_broker_and_loadgen
 fi
 export OUT=${OUT:-$TARGET/gray}
 exec "$PYTHON" -u "$ROOT/scripts/chaos/gray/run.py" "$@"

@@ -39,7 +39,7 @@ if ! [ -f "$LIBS/.complete" ]; then
   touch "$LIBS/.complete"
 fi
 source "$ROOT/scripts/lib/binaries.sh"
-[ -n "${BROKER_CMD:-}" ] || use_binary BROKER corelog release debug
+[ -n "${BROKER_CMD:-}" ] || use_binary BROKER corelog release dev
 BROKER_CMD=${BROKER_CMD:-"$BROKER serve --data-dir {data} --listen 127.0.0.1:{port} --advertise 127.0.0.1:{port} --cores {cores}"}
 SETTINGS=(group.initial.rebalance.delay.ms=0 log.retention.check.interval.ms=1000 log.cleaner.backoff.ms=1000
   group.streams.num.standby.replicas=1 group.streams.{min.,}session.timeout.ms=10000 group.streams.{min.,}heartbeat.interval.ms=1000)

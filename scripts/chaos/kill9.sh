@@ -11,7 +11,7 @@ set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 . "$ROOT/scripts/lib/python-client.sh"
 source "$ROOT/scripts/lib/binaries.sh"
-[ -n "${BROKER_CMD:-}" ] || use_binary BROKER corelog release debug
+[ -n "${BROKER_CMD:-}" ] || use_binary BROKER corelog release dev
 BROKER_CMD=${BROKER_CMD:-"$BROKER serve --data-dir {data} --listen 127.0.0.1:{port} --advertise 127.0.0.1:{port} --cores {cores}"}
 if [ "$(nproc)" -gt 1 ]; then DEFAULT_CORES="0;0,1"; else DEFAULT_CORES=0; fi
 exec "$PYTHON" "$ROOT/scripts/chaos/kill9.py" --broker "$BROKER_CMD" --cores "${CORES_LISTS:-$DEFAULT_CORES}" \

@@ -32,8 +32,7 @@ ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 KAFKA_VERSION=4.4.0 source "$ROOT/scripts/lib/kafka-libs.sh"
 source "$ROOT/scripts/lib/python-client.sh"
 source "$ROOT/scripts/lib/binaries.sh"
-source "$ROOT/scripts/lib/releases.sh"
 build_broker
-if [[ $# = 0 || " $* " == *" promoted-by-0.1.0 "* ]]; then use_broker_0_1_0; fi
+if [[ $# = 0 || " $* " == *" promoted-by-0.1.0 "* ]]; then use_release 0.1.0; fi
 export KAFKA_LIBS
 exec "$PYTHON" -u "$ROOT/scripts/chaos/mirror/cases.py" "$@"

@@ -12,7 +12,6 @@ ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 source "$ROOT/scripts/lib/python-client.sh"
 source "$ROOT/scripts/lib/minio.sh"
 source "$ROOT/scripts/lib/binaries.sh"
-source "$ROOT/scripts/lib/releases.sh"
 build_broker
-use_broker_0_1_0
+use_release 0.1.0
 exec "$PYTHON" -u "$ROOT/scripts/chaos/mixed-cluster/run.py"

@@ -41,11 +41,11 @@ CLASSES=$JARS/classes-$(digest "${SOURCES[@]}")
 [ -f "$JARS/.complete" ] || mvn -q -B -f "$STREAMS/pom.xml" dependency:copy-dependencies -DoutputDirectory="$JARS"
 [ -f "$CLASSES/.complete" ] || javac -d "$CLASSES" -cp "$JARS/*" "${SOURCES[@]}"
 touch "$JARS/.complete" "$CLASSES/.complete"
-# shellcheck disable=SC2031 # CARGO comes from the environment, not from the subshell above.
-[ -n "${CHECKER:-}" ] || (cd "$ROOT" && "${CARGO:-cargo}" build --quiet --release -p corelog-checker --bin check-history)
+[ -n "${CHECKER:-}" ] || cargo_build -p corelog-checker --bin check-history
+use_binary CHECKER check-history release
 
-export CLASSPATH="$CLASSES:$JARS/*" CHECKER=${CHECKER:-$TARGET/release/check-history}
-export BROKER=${BROKER:-$TARGET/release/corelog} OUT=${OUT:-$TARGET/soak/$(date +%F-%H%M%S)} TMPDIR=${TMPDIR:-/var/tmp}
+export CLASSPATH="$CLASSES:$JARS/*" BROKER=${BROKER:-$(profile_dir "${PROFILE:-release}")/corelog}
+export OUT=${OUT:-$TARGET/soak/$(date +%F-%H%M%S)} TMPDIR=${TMPDIR:-/var/tmp}
 unset {http,https,all}_proxy {HTTP,HTTPS,ALL}_PROXY
 "$PYTHON" "$HERE/self_test.py"
 [ "${1:-}" != --self-test ] || exit 0

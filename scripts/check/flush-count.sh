@@ -13,7 +13,7 @@ source "$(dirname "$0")/../lib/loop-disk.sh"
 RECORDS=${RECORDS:-200}
 source "$ROOT/scripts/lib/python-client.sh"
 GIVEN_BROKER=${BROKER:-}
-use_binary BROKER corelog release debug
+use_binary BROKER corelog release dev
 if [ -z "${FAULTY_BROKER:-}" ] && grep -qs CORELOG_FAULT "$BROKER"; then FAULTY_BROKER=$BROKER; fi
 FAULTY_BROKER=${FAULTY_BROKER:-$TARGET/debug/corelog}
 loop_disk 512M

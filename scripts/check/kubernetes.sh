@@ -22,7 +22,6 @@ case ${1:-} in -h | --help) sed -n '2,/^set /{/^#/s/^# \?//p}' scripts/check/kub
 if [ "$EUID" != 0 ] || ! command -v apt-get >/dev/null; then echo "kubernetes: needs root on Debian"; exit 77; fi
 source scripts/lib/steps.sh
 source scripts/lib/binaries.sh
-source scripts/lib/releases.sh
 source scripts/lib/containers.sh
 source scripts/lib/python-client.sh
 use_binary BROKER corelog release
@@ -42,10 +41,11 @@ start_sandbox "$WORK/sandbox"
 images=("registry.example.org/corelog:$(sed -n 's/^appVersion: //p' server/deploy/helm/Chart.yaml)")
 build_image "${images[0]}" "$BROKER" "$LOADGEN"
 if [[ $# = 0 || $* == *from-0.1.0* ]]; then
-  use_broker_0_1_0
+  use_release 0.1.0
   images+=(registry.example.org/corelog:released)
   build_image "${images[1]}" "$BROKER_0_1_0" "$LOADGEN"
-  git archive --prefix=chart-0.1.0/ "$COMMIT_0_1_0:server/deploy/helm" | tar -x -C "$WORK"
+  git archive --prefix=chart-0.1.0/ "$(scripts/saved-build.sh --commit 0.1.0):server/deploy/helm" |
+    tar -x -C "$WORK"
 fi
 copy_to_kubernetes "${images[@]}"
 

@@ -26,7 +26,5 @@ if [[ " $* " == *" --kafka "* || " $* " == *" p50 "* ]]; then
   export KAFKA_LIBS
 fi
 source "$ROOT/scripts/lib/binaries.sh"
-[ -n "${BROKER:-}${LOADGEN:-}" ] || (cd "$ROOT" && "$CARGO" build --release --quiet --package corelog-loadgen --bin loadgen)
-build_broker
-use_binary LOADGEN loadgen release
+build_broker_and_loadgen
 python3 -B "$ROOT/scripts/check/loadgen.py" "$@"

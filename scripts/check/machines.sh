@@ -19,9 +19,6 @@ if ! unshare --net --mount true; then
   echo "machines.sh needs root" >&2
   exit 77
 fi
-[ -n "${BROKER:-}" ] || (cd "$ROOT" && "${CARGO:-cargo}" build --release --quiet -p corelog -p corelog-loadgen)
-use_binary BROKER corelog release
-LOADGEN=${LOADGEN:-$(dirname "$BROKER")/loadgen}
-use_binary LOADGEN loadgen release
+build_broker_and_loadgen
 export OUT=${OUT:-$TARGET/machines}
 exec python3 -B -u "$ROOT/scripts/check/machines.py" "$@"

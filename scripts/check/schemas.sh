@@ -18,8 +18,7 @@ install_missing python3:python3-venv node:nodejs npm:npm go:golang-go
 source "$ROOT/scripts/lib/python-client.sh"
 source "$ROOT/scripts/lib/binaries.sh"
 use_binary BROKER corelog release
-source "$ROOT/scripts/lib/releases.sh"
-if [[ " $* " == *" upgrade "* ]]; then use_broker_0_1_0; fi
+if [[ " $* " == *" upgrade "* ]]; then use_release 0.1.0; fi
 
 NODE_CLIENT=@confluentinc/schemaregistry@1.10.1
 # The packages that its serializers import. Its other dependencies are large SDKs of key management services.

@@ -3,7 +3,7 @@
 # Both brokers receive the same input: all codecs, keys, tombstones, headers, and committed and aborted transactions.
 # The topics use compaction, retention by size or time, or both. After cleanup and a restart, Kafka's consumer must read
 # the same records at the same offsets from both. DumpLogSegments must accept Corelog's segments.
-#   BROKER      broker binary (the release build, built if missing)
+#   BROKER      broker binary (builds and uses the release build)
 #   KAFKA_LIBS  directory of Kafka 4.4 jars (downloaded once with Maven)
 #   KEEP        if set, keep the work directory
 set -euo pipefail
@@ -12,8 +12,7 @@ die() { echo "log-cleanup: $*" >&2; exit 1; }
 command -v javac >/dev/null || die "a JDK is needed (Debian: default-jdk-headless)"
 KAFKA_VERSION=4.4.0 source "$ROOT/scripts/lib/kafka-libs.sh"
 source "$ROOT/scripts/lib/binaries.sh"
-[ -x "$TARGET/release/corelog" ] || build_broker
-use_binary BROKER corelog release
+build_broker
 
 WORK=$(mktemp -d "${TMPDIR:-/tmp}/corelog-log-cleanup.XXXXXX")
 OURS=127.0.0.1:$((20000 + $$ % 20000)) KAFKA=127.0.0.1:$((20001 + $$ % 20000)) CONTROLLER=127.0.0.1:$((20002 + $$ % 20000))

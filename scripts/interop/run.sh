@@ -41,7 +41,7 @@ if [ $# -gt 0 ]; then
   OWN_BROKER='' BOOTSTRAP=$1 DATA_DIR=${INTEROP_DATA_DIR:-}
 else
   OWN_BROKER=1 BOOTSTRAP=127.0.0.1:$("$ROOT/scripts/lib/free-port.py") DATA_DIR=$WORK/data
-  [ -n "$IS_KAFKA" ] || use_binary BROKER corelog release debug
+  [ -n "$IS_KAFKA" ] || use_binary BROKER corelog release dev
   BROKER_CMD=${BROKER_CMD:-"$BROKER serve --data-dir {data} --listen 127.0.0.1:{port} --advertise 127.0.0.1:{port} --cores {cores}"}
   if [ "$(nproc)" -gt 1 ]; then CORES=0,1 OTHER=0; else CORES=0 OTHER=0; fi
   broker_start $CORES || die "the broker failed to start: $BROKER_CMD"

@@ -1,4 +1,4 @@
-"""The binaries that the Python benchmarks measure. The default is the shipped build, whose profile is `release-lto`."""
+"""The binaries that the Python benchmarks measure: those of PROFILE, or else the shipped build, `release-lto`."""
 
 import os
 import shutil
@@ -6,7 +6,9 @@ import sys
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-DIRECTORY = Path(os.environ.get("BENCH_BIN") or ROOT / os.environ.get("CARGO_TARGET_DIR", "target") / "release-lto")
+PROFILE = os.environ.get("PROFILE") or "release-lto"
+TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
+DIRECTORY = Path(os.environ.get("BENCH_BIN") or TARGET / ("debug" if PROFILE == "dev" else PROFILE))
 BROKER = os.environ.get("NEW") or os.environ.get("BROKER") or DIRECTORY / "corelog"
 LOADGEN = os.environ.get("LOADGEN") or DIRECTORY / "loadgen"
 FLOOR = DIRECTORY / "floor"
@@ -18,4 +20,4 @@ def require(*paths):
     for path in paths:
         if not shutil.which(path):
             packages = "-p corelog -p corelog-loadgen -p corelog-journal-bench"
-            sys.exit(f"{path} was not found; run: cargo build --profile release-lto {packages}")
+            sys.exit(f"{path} was not found; run: cargo build --profile {PROFILE} {packages}")

@@ -16,7 +16,7 @@ if [ "${1:-}" = --bench ]; then
   LOADGEN=${LOADGEN:-$(dirname "$BROKER")/loadgen}
   use_binary LOADGEN loadgen release-lto
 else
-  use_binary BROKER corelog release debug
+  use_binary BROKER corelog release dev
 fi
 . "$ROOT/scripts/lib/python-client.sh"
 "$PYTHON" -c 'import cryptography' 2>/dev/null || "$VENV/bin/pip" install --quiet --disable-pip-version-check cryptography

@@ -26,6 +26,6 @@
 set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../../.." && pwd)
 source "$ROOT/scripts/lib/binaries.sh"
-[ "${1:-}" = --list ] || use_binary BROKER corelog release debug
+[ "${1:-}" = --list ] || use_binary BROKER corelog release dev
 export PYTHONDONTWRITEBYTECODE=1
 exec python3 "$ROOT/scripts/chaos/faults/run.py" "$@"

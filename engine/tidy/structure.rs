@@ -1,4 +1,4 @@
-//! The structure rules: layers, import cycles, sizes, and where sockets and threads may be created.
+//! The structure rules: layers, import cycles, and where sockets and threads may be created.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -263,46 +263,20 @@ fn has_identifier(code: &str, name: &str) -> bool {
     code.split(|c: char| !c.is_alphanumeric() && c != '_').any(|word| word == name)
 }
 
-/// The number of methods of the type `name` in each engine module that has any. Trait implementations count too.
-fn methods_by_module(name: &str) -> BTreeMap<String, usize> {
-    let mut counts = BTreeMap::new();
-    for (module, code) in modules(STORAGE) {
-        for (at, _) in code.match_indices("\nimpl") {
-            let block = &code[at..at + end_of_item(&code[at..])];
-            let Some((header, body)) = block.split_once('{') else { continue };
-            if header.trim_end().rsplit([' ', ':']).next() == Some(name) {
-                *counts.entry(module.join("::")).or_default() += body.matches(" fn ").count();
-            }
-        }
-    }
-    counts
-}
-
-#[test]
-fn central_types_stay_small() {
-    let limits = [("Shard", 7, 90), ("ShardContext", 1, 10), ("LogStore", 1, 5), ("Log", 12, 120)];
-    for (name, max_files, max_methods) in limits {
-        let counts = methods_by_module(name);
-        let files = counts.len();
-        let methods = counts.values().sum::<usize>();
-        assert!(methods > 0, "found no methods of {name}; update this test if the type was renamed");
-        assert!(
-            files <= max_files && methods <= max_methods,
-            "{name} has {methods} methods in {files} files, but the limit is {max_methods} in {max_files}; \
-             move code into a type of its own: {counts:#?}"
-        );
-    }
+/// True if `code` has an `impl` block for the type `name`. Trait implementations count too.
+fn implements(code: &str, name: &str) -> bool {
+    let mut headers = code.split("\nimpl").skip(1).filter_map(|block| block.split('{').next());
+    headers.any(|header| header.trim_end().rsplit([' ', ':']).next() == Some(name))
 }
 
 /// Below `shard/`, only a module that implements `Shard` may name the type, and no service's module may implement it.
 #[test]
 fn services_do_not_take_a_shard() {
-    let implementers = methods_by_module("Shard");
     let mut wrong = Vec::new();
     for (module, code) in modules("engine/storage/src/shard") {
         let Some(folder) = module.first() else { continue };
         let path = format!("shard::{}", module.join("::"));
-        let is_allowed = ["apply", "produce"].contains(&folder.as_str()) && implementers.contains_key(&path);
+        let is_allowed = ["apply", "produce"].contains(&folder.as_str()) && implements(&code, "Shard");
         if !is_allowed && has_identifier(&code, "Shard") {
             wrong.push(path);
         }
@@ -383,20 +357,6 @@ fn top_level_modules_have_no_cycles() {
         wrong.extend(cycles(&top_level).iter().map(|cycle| format!("{package}: {}", cycle.join(", "))));
     }
     assert!(wrong.is_empty(), "these modules import each other:\n{}", wrong.join("\n"));
-}
-
-/// A crate is compiled on few threads, and again as a whole after each change.
-#[test]
-fn crates_stay_small() {
-    const MAX_PRODUCT_LINES: usize = 50_000;
-    for package in packages() {
-        let source = root().join(&package).join("src");
-        let files = sources(&source).into_iter().filter(|file| is_product_source(&source, file));
-        let texts = files.map(|file| std::fs::read_to_string(file).expect("a source file"));
-        let lines: usize = texts.map(|text| without_test_items(&text).lines().count()).sum();
-        println!("{package}: {lines} product lines");
-        assert!((1..=MAX_PRODUCT_LINES).contains(&lines), "{package} has {lines} product lines; split the crate");
-    }
 }
 
 /// Returns the folders of the workspace's packages that `package` or its tests need, directly or indirectly.

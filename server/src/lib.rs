@@ -3,7 +3,7 @@
 //! This crate turns flags, files and the machine's properties into a `BrokerConfig`, with which the binary starts
 //! [`corelog_broker`] on each core. It also has the operator's tools, which are ordinary Kafka clients.
 //!
-//! No Kafka request passes through this crate, so it is compiled with little optimization. It must not know how a
+//! No Kafka request passes through this crate, so only the packages optimize it. It must not know how a
 //! request is handled, and its commands and HTTP handlers must not read a broker's state except through the admin
 //! client. Its code may block, so it runs on a core only to start that core, or to pass a request to [`remote_store`].
 //!

@@ -22,9 +22,10 @@ use corelog::remote_store::RemoteStore;
 use corelog::run_files::RunFiles;
 use corelog::sizing::{self, DefaultJournal, JournalDisk};
 use corelog::supervisor::{self, Notifier, Phase};
+use corelog_allocator as _;
 use corelog_broker::allocator;
 use corelog_broker::broker::{BrokerConfig, SharedState};
-use corelog_broker::http_memory::{HttpMemory, MeasuredAllocator};
+use corelog_broker::http_memory::HttpMemory;
 use corelog_broker::logging::LevelControl;
 use corelog_broker::run::sampler;
 use corelog_broker::security::audit::{Actor, Audit};
@@ -39,9 +40,6 @@ use engine_runtime::io::linux::{self, CoreSpec, Hangups, IoBackend, IoOptions, S
 use engine_runtime::io::mailbox::Mailbox;
 use engine_runtime::io::{Class, Io};
 use engine_runtime::limits::{DELETION_STEP_BYTES, MIN_JOURNAL_BYTES};
-
-#[global_allocator]
-static ALLOCATOR: MeasuredAllocator = MeasuredAllocator;
 
 fn main() -> ExitCode {
     if let Some(status) = corelog::run_if_schema_worker() {

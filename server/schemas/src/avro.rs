@@ -4,8 +4,8 @@
 //! the properties of primitive types, rounds numbers, and refuses invalid defaults, which stored schemas can have.
 //! A schema is therefore held as a graph of types, and the library parses only the part that determines the bytes.
 //!
-//! The library has large stack frames. Converting the deepest value that is allowed needs a stack of 5 MiB in an
-//! optimized build.
+//! The library has large stack frames. Converting the deepest value that is allowed needs a stack of 5 MiB, provided
+//! that the calls go through [`corelog_avro`].
 
 mod binary;
 mod compatibility;
@@ -53,8 +53,7 @@ impl AvroSchema {
 /// Runs `test` with the stack that the module's comment asks for. The thread of a test has only 2 MiB.
 #[cfg(test)]
 fn with_large_stack(test: fn()) {
-    let stack_bytes = crate::STACK_FACTOR * (5 << 20);
-    let thread = std::thread::Builder::new().stack_size(stack_bytes).spawn(test).expect("a thread");
+    let thread = std::thread::Builder::new().stack_size(5 << 20).spawn(test).expect("a thread");
     thread.join().expect("the test passes");
 }
 

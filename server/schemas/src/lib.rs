@@ -153,6 +153,3 @@ pub trait Schema: Sized {
     /// `json` is not a value of this schema. The message names the field.
     fn encode(&self, json: &str, message: Option<&str>) -> Result<Vec<u8>, Error>;
 }
-
-/// How many times more stack this crate needs than in an optimized build. It is 1 except at optimization level 0.
-pub const STACK_FACTOR: usize = if cfg!(unoptimized) { 4 } else { 1 };

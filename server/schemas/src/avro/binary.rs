@@ -50,7 +50,7 @@ impl Codec {
     pub(super) fn read(&self, mut data: &[u8]) -> Result<Value, Error> {
         let (root, names) = self.root()?;
         let reader = GenericDatumReader::builder(root).resolved_writer_schemata(names).build().map_err(explain)?;
-        let value = reader.read_value(&mut data).map_err(explain)?;
+        let value = corelog_avro::read_value(&reader, &mut data).map_err(explain)?;
         match data.len() {
             0 => Ok(value),
             left => Err(Error(format!("the data continues for {left} bytes after the end of the value"))),
@@ -61,9 +61,7 @@ impl Codec {
     pub(super) fn write(&self, value: &Value) -> Result<Vec<u8>, Error> {
         let (root, names) = self.root()?;
         let writer = GenericDatumWriter::builder(root).resolved_schemata(names).validate(false).build();
-        let mut data = Vec::new();
-        writer.and_then(|writer| writer.write_value_ref(&mut data, value)).map_err(explain)?;
-        Ok(data)
+        writer.and_then(|writer| corelog_avro::write_value(&writer, value)).map_err(explain)
     }
 }
 

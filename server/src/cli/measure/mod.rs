@@ -204,7 +204,7 @@ fn find_loadgen(corelog: &Path) -> Result<PathBuf, String> {
     let dirs = corelog.parent().map(Path::to_owned).into_iter().chain(std::env::split_paths(&path));
     dirs.map(|dir| dir.join("loadgen")).find(|file| file.is_file()).ok_or_else(|| {
         "--measure needs loadgen beside corelog or on the PATH. In a source tree, build it with `cargo build --release \
-         -p corelog-loadgen`"
+         -p corelog -p corelog-loadgen`"
             .to_owned()
     })
 }

@@ -16,7 +16,7 @@ use super::process::{MAX_JOB_TIME, WORKER_ARGUMENT, WORKER_NAME};
 use crate::admin::clock::now;
 
 /// The stack of the thread that does the jobs. The main thread's stack could be unlimited.
-const STACK_BYTES: usize = schemas::STACK_FACTOR * (8 << 20);
+const STACK_BYTES: usize = 8 << 20;
 /// A job decodes no further value after this time, or after this many bytes of replies.
 const BATCH_TIME: Duration = Duration::from_millis(100);
 const BATCH_REPLY_BYTES: usize = 256 << 10;

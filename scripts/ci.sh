@@ -2,43 +2,66 @@
 # The checks that must pass before a merge. A step that cannot run fails.
 # Ends with a table of steps and times. Longer checks are in nightly.sh.
 # Needs root, for loop devices and to install Debian packages. The workspace tests run as an ordinary user.
-#   scripts/ci.sh           run the default steps, which must end within 90 minutes on a slow machine with two CPUs
-#   scripts/ci.sh extra     run the other steps, after the default ones have built the binaries
+#   scripts/ci.sh           run all steps, which must end within 70 minutes on a slow machine with two CPUs
 #   scripts/ci.sh STEP...   run the named steps; `scripts` stands for all steps that start the broker's binary
 # Environment (defaults in parentheses):
-#   BINARIES  folder with the binaries `corelog` and `loadgen` for those steps (target/debug)
+#   PROFILE   Cargo profile of an existing build for those steps (none: the binaries of the step `build`)
+#   CI_CACHE  folder for the build, whose dependencies the next run reuses ($XDG_CACHE_HOME/corelog-ci)
 #   CARGO     cargo command (cargo)
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
+ROOT=$PWD
 source scripts/lib/steps.sh
-# CI builds a clean checkout once, so incremental state would never be reused.
-export CARGO_INCREMENTAL=0
-# One codegen unit avoids optimizing generic code several times.
-export CARGO_PROFILE_DEV_CODEGEN_UNITS=1
+source scripts/lib/binaries.sh
+CI_CACHE=$(realpath -m "${CI_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/corelog-ci}")
+export CARGO_TARGET_DIR=$CI_CACHE/target CARGO_INCREMENTAL=0
+# Both tiers and the scripts share one build. Its libraries have the settings of the profile `sim`, which saves more
+# time than it takes. That does not hold for the test binaries, so lib/cpu-time.sh compiles them without optimization.
+export CARGO_PROFILE_DEV_OPT_LEVEL=2 CARGO_PROFILE_DEV_CODEGEN_UNITS=1 UNOPTIMIZED_TESTS=1
 # Without io_uring, the tests that need it would be skipped.
 export REQUIRE_IO_URING=1
-# The scripts use the binaries that the step `optimize` builds. nightly.sh runs them on the release build.
-BINARIES=$(realpath -m "${BINARIES:-${CARGO_TARGET_DIR:-target}/debug}")
+BINARIES=$CARGO_TARGET_DIR/debug
+[ -z "${PROFILE:-}" ] || BINARIES=$(profile_dir "$PROFILE")
 export BROKER=$BINARIES/corelog LOADGEN=$BINARIES/loadgen
+
+# Runs that share a cache take turns. `--close` keeps a process that a failed step leaves behind from holding the lock.
+if [ "${CI_LOCKED_CACHE:-}" != "$CI_CACHE" ]; then
+  mkdir -p "$CI_CACHE" || exit 1
+  flock --nonblock "$CI_CACHE" true || echo "waiting for another run that uses $CI_CACHE"
+  CI_LOCKED_CACHE=$CI_CACHE CARGO_TARGET_DIR=$TARGET flock --close "$CI_CACHE" scripts/ci.sh "$@"
+  exit
+fi
+
+# Deletes the parts of the cache that this checkout cannot use.
+prepare_cache() {
+  local inputs
+  inputs=$({ rustc -vV; cat Cargo.toml Cargo.lock scripts/lib/cpu-time.sh; } | sha256sum)
+  if [ "$(cat "$CI_CACHE/inputs" 2>/dev/null)" != "$inputs" ]; then
+    # Cargo never deletes the files of old versions, and does not notice a change of the compiler's wrapper.
+    rm -rf "$CARGO_TARGET_DIR" || return
+  elif [ "$(cat "$CI_CACHE/checkout" 2>/dev/null)" != "$ROOT" ]; then
+    # Cargo compares modification times, so it could take the build of another checkout for a current one.
+    "$CARGO" clean --quiet --workspace || return
+    "$CARGO" clean --quiet --workspace --release --manifest-path engine/model/Cargo.toml \
+      --target-dir "$CARGO_TARGET_DIR/model" || return
+    rm -rf "$CARGO_TARGET_DIR/doc"
+  fi
+  rm -rf "$CARGO_TARGET_DIR/tmp" && mkdir -p "$CARGO_TARGET_DIR/tmp" &&
+    echo "$inputs" >"$CI_CACHE/inputs" && echo "$ROOT" >"$CI_CACHE/checkout"
+}
 
 step_packages() {
   install_missing python3:python3-venv kcat:kcat javac:default-jdk-headless mvn:maven node:nodejs npm:npm go:golang-go \
-    openssl:openssl sslscan:sslscan mkfs.ext4:e2fsprogs losetup:mount setpriv:util-linux
+    openssl:openssl sslscan:sslscan mkfs.ext4:e2fsprogs losetup:mount setpriv:util-linux chromium:chromium
 }
 step_format() { "$CARGO" fmt --all --check; }
 step_lint_scripts() { scripts/check/lint-scripts.sh; }
 step_build() { test_unprivileged --workspace --no-run; }
 step_test() { test_unprivileged --workspace; }
-LONG_TESTS=(--no-fail-fast -- --ignored --skip manual_)
-step_long_unit_tests() { test_unprivileged --workspace --lib --bins "${LONG_TESTS[@]}"; }
-# The long tests and the scripts save more time with optimized libraries than the optimization takes. This has the
-# settings of the profile `sim`, but reuses the dependencies that the step `build` has compiled.
-test_optimized() { CARGO_PROFILE_DEV_OPT_LEVEL=2 test_unprivileged --workspace "$@"; }
-step_optimize() { test_optimized --test '*' --no-run; }
-step_long_tests() { test_optimized --exclude corelog-simulation --test '*' "${LONG_TESTS[@]}"; }
-step_long_simulations() { test_optimized --test simulation "${LONG_TESTS[@]}"; }
-# All other steps compile the crates with the features that the tests enable.
-step_check() { "$CARGO" check --workspace; }
+# The long tests wait less than the others, and need more memory.
+LONG_TESTS=(--no-fail-fast -- --ignored --skip manual_ --test-threads 3)
+step_long_tests() { test_unprivileged --workspace --exclude corelog-simulation --tests "${LONG_TESTS[@]}"; }
+step_long_simulations() { test_unprivileged --workspace --test simulation "${LONG_TESTS[@]}"; }
 step_clippy() { "$CARGO" clippy --workspace --all-targets -- -D warnings; }
 step_doc() { RUSTDOCFLAGS="-D warnings" "$CARGO" doc --workspace --no-deps --document-private-items; }
 step_quick_models() { scripts/check/models.sh quick; }
@@ -58,33 +81,31 @@ step_migration() { timeout 900 scripts/chaos/mirror.sh migration; }
 step_schemas() { timeout 900 scripts/check/schemas.sh; }
 step_interop() { timeout 2100 scripts/interop/run.sh; }
 
-DEFAULT_SCRIPTS=(epoll bad-disk tiered-s3 scaling monitoring migration interop)
-# These steps do not fit into the default run. nightly.sh covers them too. The step `loadgen` measures the broker,
-# so it must not run beside a background step.
-EXTRA_SCRIPTS=(loadgen console schemas)
-EXTRA_STEPS=("${EXTRA_SCRIPTS[@]}" quick-models doc)
+# These steps measure the broker, so they must not run beside a background step.
+MEASURING_SCRIPTS=(flush-count loadgen)
+OTHER_SCRIPTS=(epoll bad-disk tiered-s3 scaling monitoring migration console schemas interop)
 
 for name in "$@"; do
-  [[ $name == scripts || $name == extra || $(type -t "step_${name//-/_}") == function ]] ||
-    { echo "unknown step '$name'" >&2; exit 2; }
+  [[ $name == scripts || $(type -t "step_${name//-/_}") == function ]] || { echo "unknown step '$name'" >&2; exit 2; }
 done
+prepare_cache || exit 1
 for name in "$@"; do
   case $name in
-    scripts) run_steps flush-count "${DEFAULT_SCRIPTS[@]}" "${EXTRA_SCRIPTS[@]}" ;;
-    extra) run_steps "${EXTRA_STEPS[@]}" ;;
+    scripts) run_steps "${MEASURING_SCRIPTS[@]}" "${OTHER_SCRIPTS[@]}" ;;
     *) run_steps "$name" ;;
   esac
 done
 if [ $# = 0 ]; then
-  run_steps packages format lint-scripts build
-  # Tests of real processes mostly wait, so CPU-bound steps take the idle time.
-  run_steps_in_background clippy
-  run_steps test long-unit-tests optimize long-tests
+  run_steps packages format
+  # The end of the build leaves a CPU idle, and tests of real processes mostly wait. CPU-bound steps take that time.
+  run_steps_in_background lint-scripts quick-models
+  run_steps build test
+  run_steps_in_background long-simulations
+  run_steps long-tests
+  # These two hold Cargo's lock, so they begin after the last foreground step that needs it.
+  run_steps_in_background clippy doc
+  run_steps "${OTHER_SCRIPTS[@]}"
   wait
-  # This step measures the broker, so it has the machine to itself.
-  run_steps flush-count
-  run_steps_in_background long-simulations check
-  run_steps "${DEFAULT_SCRIPTS[@]}"
-  echo "Not part of this run: ${EXTRA_STEPS[*]}. To run them: scripts/ci.sh extra"
+  run_steps "${MEASURING_SCRIPTS[@]}"
 fi
 report

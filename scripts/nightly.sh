@@ -20,22 +20,25 @@
 #                  machines (a new build)
 #   BROKER_0_1_0   binary of release 0.1.0, for mirror and mixed-cluster (built once from this repository's history)
 #   PROMOTIONS     promotions with a killed node in the step `mirror` (30)
+#   PROFILE        Cargo profile of the new builds (release; for packages, release-lto)
 #   CARGO          cargo command (cargo)
 set -uo pipefail
 cd "$(dirname "$0")/.." || exit 1
 ROOT=$PWD
 source scripts/lib/steps.sh
 source scripts/lib/conda.sh
-export CARGO_INCREMENTAL=0 REQUIRE_IO_URING=1
+source scripts/lib/binaries.sh
+export REQUIRE_IO_URING=1
 FIRST_SEED=${FIRST_SEED:-$(date +%s)000000}
 
-ALL_STEPS=(deny advisories doc models strict-tests release-scripts planted-bugs node-seeds log-seeds protocol-seeds
+ALL_STEPS=(deny advisories check models default-tests strict-tests release-scripts
+  planted-bugs node-seeds log-seeds protocol-seeds
   uneven-seeds cluster-seeds combined-seeds mirror-seeds schema-seeds gray-matrix large-failover requests http-requests
   http-api fuzz faults kill9 kill-streams flink burrow mirror rolling mixed-cluster acl-ranges storms gray power-cut
   large-machines old-kernel aarch64 machines many-cpus no-io-uring epoll log-cleanup redpanda tiered-azure cli explain
   avro-compatibility workflows deploy docker kubernetes soak)
 
-build_release() { "$CARGO" build --release --package corelog --package corelog-loadgen; }
+build_release() { cargo_build -p corelog -p corelog-loadgen; }
 cargo_deny() {
   # An optimized build of cargo-deny takes longer than it saves.
   command -v cargo-deny >/dev/null || "$CARGO" install --locked --quiet --debug cargo-deny
@@ -68,7 +71,7 @@ prepare_emulator() {
   install_missing qemu-system-x86_64:qemu-system-x86 gcc:gcc strip:binutils cpio:cpio depmod:kmod \
     xz:xz-utils mkfs.ext4:e2fsprogs mkfs.xfs:xfsprogs python3:python3-venv
   source scripts/lib/python-client.sh
-  [ -n "${BROKER:-}" ] || { build_release; BROKER=${CARGO_TARGET_DIR:-target}/release/corelog; }
+  build_broker
 }
 # emulate STATUS ARGUMENT...: runs power-cut.py, which must exit with STATUS.
 emulate() {
@@ -86,18 +89,21 @@ step_workflows() {
   install_from_conda actionlint actionlint
   actionlint
 }
-step_doc() { scripts/ci.sh doc; }
+# ci.sh compiles the crates only with the features that the tests enable.
+step_check() { "$CARGO" check --workspace; }
+# The README's command without the settings of ci.sh.
+step_default_tests() { test_unprivileged --workspace; }
 step_models() { scripts/check/models.sh; }
 # In an optimized build, the limits on CPU time and stack size are not scaled.
 step_strict_tests() { test_both_tiers; }
 # The script steps of ci.sh, on the release build.
 step_release_scripts() {
   build_release
-  local binaries=${CARGO_TARGET_DIR:-target}/release
-  scripts/check/planted-absent.sh "$binaries/corelog"
+  export PROFILE=${PROFILE:-release}
+  scripts/check/planted-absent.sh "$(profile_dir "$PROFILE")/corelog"
   # The control run of flush-count.sh needs a test build, in which a flush can be switched off.
   "$CARGO" test --workspace --test process --no-run
-  BINARIES=$binaries scripts/ci.sh packages scripts
+  FAULTY_BROKER=$TARGET/debug/corelog scripts/ci.sh packages scripts
 }
 step_planted_bugs() { cargo_test --features planted -- planted; }
 step_node_seeds() { search "${NODE_SEEDS:-1000}" --test simulation -- node_seeds::; }

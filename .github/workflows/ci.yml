@@ -22,4 +22,3 @@ jobs:
           persist-credentials: false
       - uses: ./.github/actions/setup
       - run: .ci/run
-      - run: .ci/run extra

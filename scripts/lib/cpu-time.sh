@@ -1,11 +1,15 @@
 #!/usr/bin/env bash
 # cpu-time.sh COMMAND...: runs rustc or a test binary for cargo, and appends a line to the file CPU_TIME_LOG. The line
 # has the user and system CPU seconds of the command and its children, the activity, and the crate.
+# With UNOPTIMIZED_TESTS=1, test binaries get optimization level 0, which a Cargo profile cannot express.
 case ${1##*/} in
   rustc)
     [ -n "${CARGO_CRATE_NAME:-}" ] || exec "$@"
     activity=compile
-    [[ " $* " != *' --test '* ]] || activity=compile-tests
+    if [[ " $* " == *' --test '* ]]; then
+      activity=compile-tests
+      [ -z "${UNOPTIMIZED_TESTS:-}" ] || set -- "$@" -C opt-level=0
+    fi
     crate=$CARGO_PKG_NAME/$CARGO_CRATE_NAME
     [ -n "${CARGO_PRIMARY_PACKAGE:-}" ] || crate=dependencies
     ;;

@@ -44,14 +44,14 @@ run_steps() {
 # run_steps_in_background NAME...: like run_steps, at the lowest CPU priority. `report` prints their output.
 run_steps_in_background() {
   STEPS+=("$@")
-  (renice -n 19 -p "$BASHPID" >/dev/null; run_steps "$@") >>"$STEP_DIR/background.log" 2>&1 &
+  (renice -n 19 -p "$BASHPID" >/dev/null; run_steps "$@") >"$STEP_DIR/$1.background" 2>&1 &
 }
 
 # Waits for the background steps and prints a table of all steps. Succeeds only if every step passed.
 report() {
   local name seconds cpu result failed=0
   wait
-  [ ! -f "$STEP_DIR/background.log" ] || cat "$STEP_DIR/background.log"
+  for name in "${STEPS[@]}"; do [ ! -f "$STEP_DIR/$name.background" ] || cat "$STEP_DIR/$name.background"; done
   printf '\n%-18s %8s %12s  %s\n' step seconds 'CPU seconds' result
   for name in "${STEPS[@]}"; do
     seconds=- cpu=- result="FAILED (did not finish)"

@@ -22,6 +22,7 @@ pub mod http;
 pub mod mirror_dir;
 mod registry;
 pub mod remote_store;
+pub mod resident_code;
 pub mod run_files;
 mod runtime;
 pub mod sizing;

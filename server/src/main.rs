@@ -19,6 +19,7 @@ use corelog::http;
 use corelog::http::server::HttpPort;
 use corelog::mirror_dir::MirrorDir;
 use corelog::remote_store::RemoteStore;
+use corelog::resident_code;
 use corelog::run_files::RunFiles;
 use corelog::sizing::{self, DefaultJournal, JournalDisk};
 use corelog::supervisor::{self, Notifier, Phase};
@@ -107,6 +108,8 @@ fn run(
     let notifier = Notifier::start(&config)
         .map_err(|error| format!("Cannot notify the service manager through NOTIFY_SOCKET: {error}."))?;
     allocator::tune_for_limit(config.node.memory_bytes);
+    resident_code::start_limiter(config.node.memory_bytes)
+        .map_err(|error| format!("Cannot start the thread that limits the resident code: {error}."))?;
     let mailboxes = node_mailboxes(&config.node);
     let http = http::server::start(settings, &config, mailboxes[0].external_sender())?;
     if config.node.is_broker() {

@@ -5,7 +5,7 @@
 #   scripts/ci.sh           run all steps, which must end within 70 minutes on a slow machine with two CPUs
 #   scripts/ci.sh STEP...   run the named steps; `scripts` stands for all steps that start the broker's binary
 # Environment (defaults in parentheses):
-#   PROFILE   Cargo profile of an existing build for those steps (none: the binaries of the step `build`)
+#   PROFILE   Cargo profile of an existing build for the named steps (none: the binaries of the step `build`)
 #   CI_CACHE  folder for the build, whose dependencies the next run reuses ($XDG_CACHE_HOME/corelog-ci)
 #   CARGO     cargo command (cargo)
 set -uo pipefail
@@ -21,25 +21,26 @@ export CARGO_PROFILE_DEV_OPT_LEVEL=2 CARGO_PROFILE_DEV_CODEGEN_UNITS=1 UNOPTIMIZ
 # Without io_uring, the tests that need it would be skipped.
 export REQUIRE_IO_URING=1
 BINARIES=$CARGO_TARGET_DIR/debug
-[ -z "${PROFILE:-}" ] || BINARIES=$(profile_dir "$PROFILE")
+if [[ $# -gt 0 && " $* " != *' build '* && -n ${PROFILE:-} ]]; then BINARIES=$(profile_dir "$PROFILE"); fi
 export BROKER=$BINARIES/corelog LOADGEN=$BINARIES/loadgen
 
-# Runs that share a cache take turns. `--close` keeps a process that a failed step leaves behind from holding the lock.
-if [ "${CI_LOCKED_CACHE:-}" != "$CI_CACHE" ]; then
-  mkdir -p "$CI_CACHE" || exit 1
-  flock --nonblock "$CI_CACHE" true || echo "waiting for another run that uses $CI_CACHE"
-  CI_LOCKED_CACHE=$CI_CACHE CARGO_TARGET_DIR=$TARGET flock --close "$CI_CACHE" scripts/ci.sh "$@"
-  exit
-fi
+# Makes the runs that share a cache take turns. A process of its own holds the lock until this script ends, because a
+# broker that a failed step leaves behind would inherit the descriptor.
+lock_cache() {
+  mkdir -p "$CI_CACHE" && (
+    flock --nonblock 9 || { echo "waiting for another run that uses $CI_CACHE" && flock 9; } || exit
+    tail --pid=$$ --sleep-interval=0.2 -f /dev/null >/dev/null 2>&1 &
+  ) 9<"$CI_CACHE"
+}
 
-# Deletes the parts of the cache that this checkout cannot use.
+# prepare_cache STEP...: deletes the parts of the cache that this run cannot use. A full run keeps only dependencies.
 prepare_cache() {
   local inputs
   inputs=$({ rustc -vV; cat Cargo.toml Cargo.lock scripts/lib/cpu-time.sh; } | sha256sum)
   if [ "$(cat "$CI_CACHE/inputs" 2>/dev/null)" != "$inputs" ]; then
     # Cargo never deletes the files of old versions, and does not notice a change of the compiler's wrapper.
     rm -rf "$CARGO_TARGET_DIR" || return
-  elif [ "$(cat "$CI_CACHE/checkout" 2>/dev/null)" != "$ROOT" ]; then
+  elif [ $# = 0 ] || [ "$(cat "$CI_CACHE/checkout" 2>/dev/null)" != "$ROOT" ]; then
     # Cargo compares modification times, so it could take the build of another checkout for a current one.
     "$CARGO" clean --quiet --workspace || return
     "$CARGO" clean --quiet --workspace --release --manifest-path engine/model/Cargo.toml \
@@ -88,7 +89,8 @@ OTHER_SCRIPTS=(epoll bad-disk tiered-s3 scaling monitoring migration console sch
 for name in "$@"; do
   [[ $name == scripts || $(type -t "step_${name//-/_}") == function ]] || { echo "unknown step '$name'" >&2; exit 2; }
 done
-prepare_cache || exit 1
+lock_cache && prepare_cache "$@" || exit 1
+echo "the scripts use $BROKER"
 for name in "$@"; do
   case $name in
     scripts) run_steps "${MEASURING_SCRIPTS[@]}" "${OTHER_SCRIPTS[@]}" ;;

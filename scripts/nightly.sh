@@ -28,6 +28,7 @@ ROOT=$PWD
 source scripts/lib/steps.sh
 source scripts/lib/conda.sh
 source scripts/lib/binaries.sh
+unset CARGO_INCREMENTAL
 export REQUIRE_IO_URING=1
 FIRST_SEED=${FIRST_SEED:-$(date +%s)000000}
 
@@ -94,7 +95,7 @@ step_check() { "$CARGO" check --workspace; }
 # The README's command without the settings of ci.sh.
 step_default_tests() { test_unprivileged --workspace; }
 step_models() { scripts/check/models.sh; }
-# In an optimized build, the limits on CPU time and stack size are not scaled.
+# In an optimized build, the limits on CPU time are not scaled.
 step_strict_tests() { test_both_tiers; }
 # The script steps of ci.sh, on the release build.
 step_release_scripts() {

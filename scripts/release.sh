@@ -125,6 +125,7 @@ case $* in
   *) fail "unknown argument '$*'; expected --check, --notes or none" ;;
 esac
 [[ $(uname -m) = x86_64 && -f /etc/debian_version ]] || { echo "release.sh: needs Debian on x86-64" >&2; exit 77; }
+[ "$PROFILE" = release-lto ] || echo "release.sh: WARNING: PROFILE is $PROFILE; do not publish these files" >&2
 CHANGES=$(git status --porcelain)
 [ -z "$CHANGES" ] || fail "commit or remove these files first:"$'\n'"$CHANGES"
 mkdir -p "$OUT" "$CARGO_TARGET_DIR"

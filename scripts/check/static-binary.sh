@@ -9,6 +9,8 @@ set -euo pipefail
 ROOT=$(cd "$(dirname "$0")/../.." && pwd)
 TARGET=${CARGO_TARGET_DIR:-$ROOT/target}
 PROFILE=${PROFILE:-release}
+# An incremental build inlines less, so only the profile may ask for one.
+unset CARGO_INCREMENTAL
 TRIPLE=${STATIC_TARGET:-$(rustc -vV | sed -n 's/^host: //p')}
 # RUSTFLAGS replaces the flags of Cargo's configuration, so it must enable AArch64's CRC instruction again.
 FEATURES=+crt-static

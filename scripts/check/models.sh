@@ -19,7 +19,9 @@ output=$(mktemp)
 trap 'rm -f "$output"' EXIT
 "$model" replication "${1:-}" >"$output" &
 failed=0
-for name in truncation compaction bootstrap dynamic-quorum mirroring tiering; do "$model" "$name" "${1:-}" || failed=1; done
+for name in truncation compaction bootstrap dynamic-quorum handover mirroring tiering; do
+  "$model" "$name" "${1:-}" || failed=1
+done
 wait $! || failed=1
 cat "$output"
 exit $failed

@@ -13,6 +13,7 @@
 mod bootstrap;
 mod compaction;
 mod dynamic_quorum;
+mod handover;
 mod mirroring;
 mod replication;
 mod tiering;
@@ -127,6 +128,7 @@ fn main() {
         run::<compaction::Cfg>("compaction", &which),
         run::<bootstrap::Cfg>("bootstrap", &which),
         run::<dynamic_quorum::Cfg>("dynamic-quorum", &which),
+        run::<handover::Cfg>("handover", &which),
         run::<tiering::Cfg>("tiering", &which),
         run::<mirroring::Cfg>("mirroring", &which),
         run::<mirroring::pipeline::Cfg>("mirroring", &which),

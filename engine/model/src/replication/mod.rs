@@ -97,6 +97,9 @@
 //! The `properties` module defines S1 to S12 and L1 to L3, and `configs` the limits of each run. Option Q, commit by
 //! majority, is modelled but not implemented.
 //!
+//! This model allows the election of any unfenced ISR member at any time, which includes every planned change of
+//! leader. The `handover` model checks when such an election may happen, so that it also keeps `acks=1` records.
+//!
 //! # Limitations
 //!
 //! The model does not cover: more than three replicas; the log start offset, retention and compaction; several batches

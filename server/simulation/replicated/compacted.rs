@@ -164,6 +164,7 @@ fn new_replica_finishes_its_copy_while_tombstones_expire() {
 #[ignore = "long"]
 fn next_transaction_does_not_move_the_stable_offset_before_a_missed_marker() {
     with_missed_marker(|client, start_all| {
+        client.produce(vec![(5_000, Some(1))]);
         let end = client.clients.known.borrow().end(client.partition_id);
         let writer = open_transaction(client);
         // A later pass of the leader extends the compacted range beyond the open transaction's first record.
@@ -172,7 +173,7 @@ fn next_transaction_does_not_move_the_stable_offset_before_a_missed_marker() {
         start_all();
         client.move_to(&[3, 1, 2], 3);
         let stable = client.retry(async |_, router, id| load::last_stable_offset(router, id).await);
-        assert!((end - 20..=end).contains(&stable), "the last stable offset is {stable}, not near {end}");
+        assert_eq!(stable, end, "the last stable offset has gone back");
         client.cluster.world.block_on(client.cluster.clients, move |_| writer.finish(false));
         client.produce(vec![(KEY, Some(2))]);
     });

@@ -358,6 +358,9 @@ impl Log {
             self.append_times.record_marker(base_offset + i64::from(batch.last_offset_delta()));
         }
         compaction::end_decided_transactions(self, base_offset);
+        if base_offset < self.bounds.holes {
+            self.producers.note_possible_start(batch.producer_id(), base_offset, self.bounds.decided);
+        }
         if let Some(ended) = self.producers.apply(batch, base_offset) {
             self.ending.push_back(ended);
             self.aborted.extend(ended.aborted);

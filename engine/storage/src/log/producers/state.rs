@@ -104,6 +104,9 @@ struct ProducerTable {
     /// An index of the partition's open transactions: maps the first offset of each to its producer id. Derived from
     /// the per-producer state in `slots`.
     open: BTreeMap<i64, i64>,
+    /// By the key in `open`, the offset at which the producer's next transaction began if this log has missed a marker.
+    /// See [`ProducerStates::note_possible_start`].
+    possible_starts: BTreeMap<i64, i64>,
     /// The ids of producers that were removed from memory but are still in the checkpoint on disk. The next checkpoint
     /// must record their removal.
     removed: Vec<i64>,
@@ -228,6 +231,7 @@ impl ProducerTable {
         slot.is_forgotten = false;
         let first_offset = Arc::make_mut(&mut slot.newest).apply_marker(marker, offset, timestamp)?;
         self.open.remove(&first_offset);
+        self.possible_starts.remove(&first_offset);
         let last_stable_offset = self.first_open_offset().unwrap_or(offset + 1);
         let producer_id = marker.producer_id;
         if !marker.committed {
@@ -292,6 +296,7 @@ impl ProducerStates {
             }
         }
         self.states.borrow_mut().open.clear();
+        self.states.borrow_mut().possible_starts.clear();
         self.states.borrow_mut().set_revoked(std::mem::take(&mut known.revoked));
         for (id, producer) in known.into_known() {
             self.insert(id, &producer, Some(producer.clone()));
@@ -547,17 +552,33 @@ impl ProducerStates {
         states.open.iter().find(reaches).map(|(first, _)| *first)
     }
 
-    /// Ends the open transactions whose records are all below `offset`, without a marker.
+    /// Call this before a producer's batch is applied at `offset`, while the log may still receive the markers of the
+    /// transactions that began below `decided`. The first batch beyond that bound either continues such a transaction,
+    /// or begins the next one after a missed marker. [`ProducerStates::end_transactions_below`] later finds out which.
+    pub(in crate::log) fn note_possible_start(&mut self, producer_id: i64, offset: i64, decided: i64) {
+        let mut states = self.states.borrow_mut();
+        let producer = states.newest(producer_id).filter(|it| it.last_offset < decided && decided <= offset);
+        if let Some(first_offset) = producer.and_then(|it| it.open_since) {
+            states.possible_starts.insert(first_offset, offset);
+        }
+    }
+
+    /// Ends the open transactions that began below `offset`, without a marker. A producer's records from `offset` on
+    /// form its next transaction. If the first of them is unknown, the transaction stays open as a whole.
     pub(in crate::log) fn end_transactions_below(&mut self, offset: i64) {
         let states = self.states.borrow();
-        let ended = states.open.range(..offset).filter(|(_, id)| states.slots[*id].newest.last_offset < offset);
-        let ended = Vec::from_iter(ended.map(|(first_offset, id)| (*first_offset, *id)));
+        let ended = Vec::from_iter(states.open.range(..offset).filter_map(|(first_offset, id)| {
+            let next = states.possible_starts.get(first_offset).copied().filter(|next| *next >= offset);
+            (next.is_some() || states.slots[id].newest.last_offset < offset).then_some((*first_offset, *id, next))
+        }));
         drop(states);
-        for (first_offset, id) in ended {
+        for (first_offset, id, next) in ended {
             self.with_slot(id, |states| {
                 states.open.remove(&first_offset);
+                states.possible_starts.remove(&first_offset);
+                states.open.extend(next.map(|next| (next, id)));
                 let slot = states.slots.get_mut(&id).expect("an open transaction has a producer");
-                Arc::make_mut(&mut slot.newest).open_since = None;
+                Arc::make_mut(&mut slot.newest).open_since = next;
                 if slot.drained.as_ref().is_some_and(|drained| drained.last_offset == slot.newest.last_offset) {
                     slot.drained = Some(slot.newest.clone());
                     if slot.saved == CheckpointStatus::Current {
@@ -642,6 +663,7 @@ impl ProducerStates {
             return;
         }
         self.states.borrow_mut().open.clear();
+        self.states.borrow_mut().possible_starts.clear();
         self.states.borrow_mut().evicted = None;
         let empty = Arc::new(Producer::new(-1));
         for id in self.ids() {

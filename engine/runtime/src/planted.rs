@@ -540,6 +540,12 @@ pub enum Bug {
     ///
     /// The replication model in `engine/model` calls it `no-withdraw`.
     NoWithdraw,
+    /// Deliberate bug: the controller replaces a running leader without a handover (handover H1 and H2).
+    PlannedElectionIsDirect,
+    /// Deliberate bug: a handover requests its election before the ISR has flushed the target (handover H5).
+    HandoverBeforeFlush,
+    /// Deliberate bug: a leader fails its waiting batches when it begins its own next epoch (handover H9).
+    NewEpochFailsWaiters,
     /// Deliberate bug: leaders are elected only from the ISR, never from the ELR (eligible leader replicas).
     ///
     /// The replication model in `engine/model` calls it `elr-never-elected`.

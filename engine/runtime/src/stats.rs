@@ -317,6 +317,31 @@ pub struct HousekeepingStats {
     pub checkpoints: Histogram,
 }
 
+/// The reason for which the controller has replaced a running leader without a complete handover.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ForcedElectionReason {
+    /// The handover has timed out.
+    NoProgress,
+    /// The broker has reached the deadline of its shutdown.
+    Shutdown,
+    /// The broker's data reaches no follower.
+    CutOff,
+}
+
+impl ForcedElectionReason {
+    /// All reasons, in the order of [`ReplicationStats::forced_elections`].
+    pub const ALL: [ForcedElectionReason; 3] = [Self::NoProgress, Self::Shutdown, Self::CutOff];
+
+    /// Returns the name in metrics and log lines.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::NoProgress => "no_progress",
+            Self::Shutdown => "shutdown",
+            Self::CutOff => "cut_off",
+        }
+    }
+}
+
 /// Metrics of replication and of this node's view of the cluster.
 #[derive(Debug, Default)]
 pub struct ReplicationStats {
@@ -324,6 +349,8 @@ pub struct ReplicationStats {
     pub leader_changes: Counter,
     /// The number of unclean elections while this node was the active controller.
     pub unclean_elections: Counter,
+    /// The number of forced elections while this node was the active controller, by [`ForcedElectionReason`].
+    pub forced_elections: [Counter; ForcedElectionReason::ALL.len()],
     /// The number of followers removed from the ISR of partitions that this broker leads.
     pub isr_shrinks: Counter,
     /// The number of followers added to the ISR of partitions that this broker leads; the counterpart of
@@ -503,6 +530,8 @@ pub struct PeerStats {
     /// The peer broker's replication lag: the number of records that are not yet durable on it, over the partitions
     /// that this core leads.
     pub lag: Gauge,
+    /// The number of partitions that this core leads, and whose handover waits for the peer broker.
+    pub waiting_handovers: Gauge,
     /// The time in which a commit had waited longer than [`health::NEGLIGIBLE_DELAY`] for the peer broker, and not for
     /// this core's disk, in nanoseconds.
     pub wait_ns: Counter,

@@ -45,11 +45,13 @@ impl Version {
     pub const V1: Version = Version(1);
     /// The version of release 0.2.0. `server/docs/upgrading.md` lists its additions.
     pub const V2: Version = Version(2);
+    /// The version of the next release, whose formats can still change.
+    pub const V3: Version = Version(3);
 
     /// The oldest version that this build can read and write.
     pub const OLDEST: Version = Version::V1;
     /// The newest version of this build. A node uses it unless `corelog.version.max` names another.
-    pub const LATEST: Version = Version::V2;
+    pub const LATEST: Version = Version::V3;
     /// The newest version that a release has frozen.
     pub const RELEASED: Version = Version::V2;
 

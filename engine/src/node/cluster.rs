@@ -13,11 +13,9 @@ use engine_control::controller::{ControllerReply, ControllerRequest};
 use engine_control::quorum::METADATA_DIRECTORY;
 use engine_control::quorum::member::{Member, MemberEvent};
 use engine_control::quorum::storage::metadata_log::MetadataLog;
-use engine_metadata::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint, FenceReason, NodeInfo};
+use engine_metadata::metadata::brokers::{Broker, CLUSTER_LISTENER, Endpoint, NodeInfo};
 use engine_metadata::metadata::configs::broker_configs::ConfigSource;
-use engine_metadata::metadata::degraded::{BrokerCondition, MIN_COPIES};
 use engine_metadata::metadata::features::local_node_info;
-use engine_metadata::metadata::partitions::PartitionState;
 use engine_metadata::metadata::{MetadataImage, min_isr};
 use engine_runtime::io::{Class, File, Io};
 use engine_runtime::limits::MAX_ISR_CHANGES_PER_REQUEST;
@@ -34,15 +32,7 @@ use super::data_dir::{claim, find_metadata};
 use super::disk_generation::DiskGeneration;
 use super::events::EventLog;
 use super::vote::Vote;
-use super::{StartError, health, health_report, identity};
-
-/// Maximum time that a controlled shutdown waits for partition leadership to move to other brokers.
-const CONTROLLED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum time that a controlled shutdown waits before that, for a degraded broker to rejoin the ISRs.
-const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
-const REJOIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The maximum number of partitions named in the warning that stopping this broker will leave partitions under min ISR.
-const MAX_LISTED_PARTITIONS: usize = 10;
+use super::{StartError, health, health_report, identity, shutdown};
 
 /// How often a node checks that the information about it in the cluster metadata is up to date. That covers its
 /// supported features, its endpoint and the minimum ISR settings in its startup configuration.
@@ -157,44 +147,6 @@ fn warn_if_overridden(image: &MetadataImage, name: &str, value: i16) {
              kafka-configs.sh --alter --topic NAME --delete-config {name}"
         );
     }
-}
-
-/// Logs a warning that lists the partitions that will be under min ISR once this broker stops.
-fn warn_about_shutdown(image: &MetadataImage, own: i32) {
-    let mut at_risk = image.topics.values().flat_map(|topic| {
-        let min = image.min_insync_replicas(topic);
-        let is_at_risk =
-            move |(_, it): &(i32, &PartitionState)| it.isr.contains(&own) && it.isr.len() <= it.effective_min_isr(min);
-        (0..).zip(&topic.partitions).filter(is_at_risk).map(move |(index, _)| (&topic.name, index))
-    });
-    let named: Vec<String> =
-        at_risk.by_ref().take(MAX_LISTED_PARTITIONS).map(|(topic, index)| format!("{topic}-{index}")).collect();
-    if !named.is_empty() {
-        let count = named.len() + at_risk.count();
-        tracing::warn!(
-            "stopping this broker leaves {count} partition(s) with too few in-sync replicas to accept \
-             records, including {}",
-            named.join(", ")
-        );
-    }
-}
-
-/// Returns true if broker `id` is degraded and may still be running. Its fault can get it fenced from time to time.
-fn may_rejoin(image: &MetadataImage, id: i32) -> bool {
-    image.is_degraded(id) && image.brokers[&id].status.fence.is_none_or(|reason| reason == FenceReason::Unresponsive)
-}
-
-/// Returns true if an ISR needs a running, degraded broker to rejoin, so that it can spare broker `own`.
-fn needs_degraded_broker(image: &MetadataImage, own: i32) -> bool {
-    let can_rejoin = |id: &i32| *id != own && may_rejoin(image, *id);
-    image.conditions.keys().any(can_rejoin)
-        && image.topics.values().any(|topic| {
-            let min = image.min_insync_replicas(topic);
-            topic.partitions.iter().any(|it| {
-                let is_at_risk = it.isr.contains(&own) && it.isr.len() <= it.effective_min_isr(min).max(MIN_COPIES);
-                is_at_risk && it.replicas.iter().any(|id| can_rejoin(id) && !it.isr.contains(id))
-            })
-        })
 }
 
 impl Core {
@@ -372,38 +324,9 @@ impl Core {
                 self.wait_for_static_min_isr(&member).await;
                 member.mark_ready().await;
             }
-            BrokerState::Stopping => {
-                or(self.let_degraded_brokers_rejoin(&member), self.io().sleep(REJOIN_TIMEOUT)).await;
-                warn_about_shutdown(&member.image(), self.config().node_id);
-                let timeout = async {
-                    self.io().sleep(CONTROLLED_SHUTDOWN_TIMEOUT).await;
-                    tracing::warn!(
-                        "controlled shutdown timed out before the controller moved partition leadership away; \
-                         stopping anyway"
-                    );
-                };
-                or(member.controlled_shutdown(), timeout).await;
-            }
+            BrokerState::Stopping => shutdown::leave_cluster(&self, &member).await,
         }
         self.send(from, Message::ControlReply(token, ControllerReply::Done(Ok(()))));
-    }
-
-    /// If another broker is degraded, announces that this one is about to stop. Then waits until the degraded broker is
-    /// in the ISRs that need it.
-    async fn let_degraded_brokers_rejoin(&self, member: &Member) {
-        let id = self.config().node_id;
-        let image = member.image();
-        if !image.conditions.keys().any(|other| *other != id && may_rejoin(&image, *other)) {
-            return;
-        }
-        tracing::info!("another broker is degraded; waiting for it to rejoin the ISRs before this broker stops");
-        let incarnation = member.joined().await.sender.incarnation;
-        let request = ControllerRequest::SetCondition { id, incarnation, condition: Some(BrokerCondition::Stopping) };
-        if let Some(ControllerReply::Done(Ok(()))) = member.request(self.io(), request).await {
-            while needs_degraded_broker(&member.image(), id) {
-                self.io().sleep(REJOIN_POLL_INTERVAL).await;
-            }
-        }
     }
 
     /// Task that sends the shard's pending ISR changes to the controller in batches. Runs until the node stops.

@@ -639,8 +639,8 @@ impl Core {
         }
     }
 
-    /// Moves the leadership of this broker's partitions to other brokers (controlled shutdown). Waits a few seconds at
-    /// most.
+    /// Moves the leadership of this broker's partitions to other brokers (controlled shutdown). Waits for slow
+    /// followers, but for little more than a minute.
     pub async fn controlled_shutdown(&self) {
         if self.config().cluster.is_some() && self.config().is_broker() {
             self.call_metadata_core(|from, token| Message::BrokerState(from, token, BrokerState::Stopping)).await;

@@ -35,6 +35,7 @@ mod recovery;
 pub mod remote_admin;
 pub mod schema_log;
 pub mod share_groups;
+mod shutdown;
 mod start;
 mod strays;
 mod vote;

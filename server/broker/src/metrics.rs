@@ -24,7 +24,7 @@ use engine_runtime::io::{Instant, linux};
 use engine_runtime::memory::Class;
 use engine_runtime::stats::limits::{Limit, LimitSummary};
 use engine_runtime::stats::{
-    ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, Gauge, Histogram, PeerStats, RemoteTask,
+    ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, ForcedElectionReason, Gauge, Histogram, PeerStats, RemoteTask,
 };
 use wire::protocol::ErrorCode;
 
@@ -338,6 +338,13 @@ impl Renderer<'_> {
         self.one("corelog_at_min_isr_partitions", "gauge", help, at_min_isr);
         let help = "Unclean leader elections while this node was the active controller. Each may have lost records.";
         self.counter("corelog_unclean_elections_total", help, |core| &core.replication.unclean_elections);
+        let help = "Elections that replaced a running leader without a complete handover, while this node was the \
+                    active controller. Each may have lost records with acks=1.";
+        self.family("corelog_forced_elections_total", "counter", help);
+        for reason in ForcedElectionReason::ALL {
+            let total = self.sum(|core| &core.replication.forced_elections[reason as usize]);
+            self.sample("corelog_forced_elections_total", &label("reason", reason.name()), total);
+        }
     }
 
     fn replication(&mut self) {

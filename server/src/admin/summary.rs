@@ -65,7 +65,17 @@ impl AdminClient {
     pub(super) fn conditions(&self, brokers: Vec<i32>) -> Option<(i32, NodeConditions)> {
         let hurried = self.with_timeout(CONDITIONS_TIMEOUT);
         let ask = |id: &i32| hurried.summary::<NodeConditions>(Target::Broker(*id), &SummaryRequest::Conditions);
-        most_reliable(in_parallel(brokers, ask).into_iter().filter_map(|(id, view)| Some((id, view.ok()?))).collect())
+        let views = in_parallel(brokers, ask).into_iter().filter_map(|(id, view)| Some((id, view.ok()?)));
+        let views = Vec::from_iter(views);
+        let (sender, mut conditions) = most_reliable(views.clone())?;
+        // Only a leader knows the followers for which its handovers wait.
+        for known in views.into_iter().flat_map(|(_, view)| view.handovers).filter(|it| !it.waits_for.is_empty()) {
+            let mut handovers = conditions.handovers.iter_mut();
+            if let Some(same) = handovers.find(|it| it.partition == known.partition && it.topic == known.topic) {
+                *same = known;
+            }
+        }
+        Some((sender, conditions))
     }
 
     /// Returns true if broker `id` enforces ACLs.

@@ -19,6 +19,7 @@ use engine_metadata::metadata::image::Topic;
 use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
 use engine_metadata::metadata::{MetadataImage, MetadataRecord, features};
 use engine_runtime::ids::PartitionId;
+use engine_runtime::stats::ForcedElectionReason;
 use engine_runtime::version::Version;
 use wire::protocol::{ApiError, ErrorCode, Uuid};
 
@@ -301,7 +302,10 @@ pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTree
         (witness.is_some() || is_overdue).then(|| witness.into_iter().fold(change(), PartitionChange::remove_fenced))
     });
     let changes = changes.await;
-    context.records.extend(changes);
+    let is_stopping = |id: i32| image.brokers.get(&id).is_some_and(|it| it.status.fence == Some(FenceReason::Stopping));
+    context.add_elections(changes, ForcedElectionReason::Shutdown, |before| {
+        is_stopping(before.leader) && image.is_handover_due(before)
+    });
     pending
 }
 

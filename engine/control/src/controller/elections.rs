@@ -10,6 +10,7 @@ use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use super::Context;
 use super::brokers::{PARTITIONS_PER_COST, change_partitions};
+use super::handovers::NominationLimit;
 use super::operations::can_take_over;
 use super::partition_change::{PartitionChange, needs_unclean_election};
 use super::placement;
@@ -131,14 +132,21 @@ pub(super) async fn restore_leaders(context: &mut Context<'_>, brokers: &BTreeSe
 /// [`MAX_PREFERRED_ELECTIONS`] partitions. Returns the preferred leaders of the remaining partitions.
 async fn elect_preferred(context: &mut Context<'_>, is_selected: impl Fn(i32) -> bool) -> BTreeSet<i32> {
     let (image, mut left, mut postponed) = (context.image, MAX_PREFERRED_ELECTIONS, BTreeSet::new());
+    let mut limit = NominationLimit::default();
     let changes = change_partitions(context, image, image.topics.values(), |_, state, change| {
         let preferred = state.replicas[0];
         if state.leader == preferred || !can_take_over(image, state, preferred) || !is_selected(preferred) {
             return None;
         }
-        postponed.extend((left == 0).then_some(preferred));
-        left = left.checked_sub(1)?;
-        Some(change().with_leader(preferred))
+        if state.successor == Some(preferred) {
+            return None;
+        }
+        if left == 0 || state.successor.is_some() || !limit.admit(image, state.leader) {
+            postponed.insert(preferred);
+            return None;
+        }
+        left -= 1;
+        Some(change().hand_over_to(preferred))
     });
     let changes = changes.await;
     context.records.extend(changes);
@@ -175,7 +183,8 @@ pub(super) async fn maintain_partitions(context: &mut Context<'_>) {
     }
 }
 
-/// Elects a new leader for a partition, and returns the metadata record for that change.
+/// Elects or nominates a new leader for a partition. Returns the metadata record for that change, or `None` if that
+/// replica is the successor already.
 ///
 /// A preferred election requires the preferred replica to be unfenced, not drained and in the ISR. An unclean election
 /// picks any unfenced replica. See rules R16 and R22 in `engine/docs/replication.md`.
@@ -188,7 +197,7 @@ pub fn elect(
     kind: ElectionType,
     topic: &str,
     partition: i32,
-) -> Result<MetadataRecord, ApiError> {
+) -> Result<Option<MetadataRecord>, ApiError> {
     let unknown = |message: String| ApiError::new(ErrorCode::UnknownTopicOrPartition, message);
     let known = image.topic(topic).ok_or_else(|| unknown(format!("No such topic as {}", truncate_name(topic))))?;
     let state = state_of(image, topic, partition)
@@ -197,15 +206,15 @@ pub fn elect(
     let change = PartitionChange::new(image, state, image.min_insync_replicas(known));
     let change = match kind {
         ElectionType::Preferred if state.leader == preferred => Err(ErrorCode::ElectionNotNeeded),
-        ElectionType::Preferred if can_take_over(image, state, preferred) => Ok(change.with_leader(preferred)),
+        ElectionType::Preferred if can_take_over(image, state, preferred) => Ok(change.hand_over_to(preferred)),
         ElectionType::Preferred => Err(ErrorCode::PreferredLeaderNotAvailable),
         ElectionType::Unclean if !needs_unclean_election(image, state) => Err(ErrorCode::ElectionNotNeeded),
         ElectionType::Unclean => {
             unfenced.map(|replica| change.with_unclean_leader(*replica)).ok_or(ErrorCode::EligibleLeadersNotAvailable)
         }
     };
-    let state = change.map_err(ApiError::plain)?.build().expect("electing a new leader changes the partition state");
-    Ok(MetadataRecord::Partition { topic_id: known.id, partition, state })
+    let state = change.map_err(ApiError::plain)?.build();
+    Ok(state.map(|state| MetadataRecord::Partition { topic_id: known.id, partition, state }))
 }
 
 /// Returns the record that starts or cancels a reassignment, or `None` if nothing changes.

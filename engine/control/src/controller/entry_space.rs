@@ -10,6 +10,8 @@ use engine_metadata::metadata::partitions::PartitionState;
 
 /// An upper bound on the encoded size of a partition record without its broker ids and slots, in bytes.
 const FIXED_RECORD_BYTES: usize = 76;
+/// The encoded size of the record that follows for a partition with a successor.
+const NOMINATION_BYTES: usize = 29;
 
 /// The space left for one request's partition records.
 pub(super) struct EntrySpace {
@@ -29,8 +31,9 @@ impl EntrySpace {
         let ids: usize = [replicas, isr, elr, adding, removing].iter().map(|ids| ids.len()).sum();
         // A replica that is being added may not have its slot yet.
         let slot_bytes = (slots.len() + adding.len()) * size_of::<(i32, u32)>();
+        let fixed_bytes = FIXED_RECORD_BYTES + state.successor.map_or(0, |_| NOMINATION_BYTES);
         self.has_overflowed.set(self.bytes.get() == 0);
-        self.bytes.update(|bytes| bytes.saturating_sub(FIXED_RECORD_BYTES + ids * size_of::<i32>() + slot_bytes));
+        self.bytes.update(|bytes| bytes.saturating_sub(fixed_bytes + ids * size_of::<i32>() + slot_bytes));
         !self.has_overflowed()
     }
 

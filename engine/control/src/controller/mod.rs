@@ -12,6 +12,7 @@ pub mod describe;
 pub mod elections;
 mod entry_space;
 pub mod features;
+pub mod handovers;
 mod isr;
 pub mod mirrors;
 pub mod node_info;
@@ -36,12 +37,15 @@ use std::sync::Arc;
 
 use engine_metadata::metadata::acls::Permission;
 use engine_metadata::metadata::image::ApplyError;
+use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
 use engine_metadata::metadata::{MetadataImage, MetadataRecord, Settings};
 use engine_runtime::ids::CoordinatorKind;
 use engine_runtime::io::{LocalFuture, YieldBudget};
 use engine_runtime::limits::INTERNAL_PARTITIONS;
+use engine_runtime::stats::ForcedElectionReason;
 use engine_runtime::stats::limits::{Limit, LimitTable};
 use entry_space::EntrySpace;
+use handovers::ForcedElections;
 use isr::ElrUpdate;
 use wire::protocol::{ApiError, ErrorCode, Uuid};
 
@@ -70,6 +74,29 @@ pub(crate) struct Context<'a> {
     /// Tracks the CPU work done for this request, so that a very large request regularly yields to other tasks on the
     /// same thread.
     yield_budget: &'a YieldBudget,
+    forced_elections: ForcedElections,
+}
+
+impl Context<'_> {
+    /// Adds partition records. From level 3, a new leader counts as forced if the previous state passes `is_forced`.
+    fn add_elections(
+        &mut self,
+        records: Vec<MetadataRecord>,
+        reason: ForcedElectionReason,
+        is_forced: impl Fn(&PartitionState) -> bool,
+    ) {
+        for record in &records {
+            if let MetadataRecord::Partition { topic_id, partition, state } = record
+                && let Some(before) = self.image.partition(*topic_id, *partition)
+                && ![before.leader, NO_LEADER].contains(&state.leader)
+                && is_forced(before)
+                && self.image.has_handovers()
+            {
+                *self.forced_elections.entry((before.leader, reason)).or_default() += 1;
+            }
+        }
+        self.records.extend(records);
+    }
 }
 
 /// Limits on the size of the cluster metadata and of its changes.
@@ -126,6 +153,8 @@ pub struct Decision {
     pub after: Controller,
     /// The limit that rejected the request or a part of it, if any. Only metrics use it.
     pub reached_limit: Option<Limit>,
+    /// The forced elections among `records`, for metrics and the log.
+    pub forced_elections: ForcedElections,
 }
 
 /// Holds the latest metadata image and handles the requests that change it. Clones are cheap and share unchanged data.
@@ -223,8 +252,7 @@ impl Controller {
                 ControllerReply::AlterPartitions(isr::alter(&mut context, changes).await)
             }
             ControllerRequest::ElectLeaders { kind, partitions } => {
-                let elect =
-                    |image: &_, (topic, index): &(String, i32)| elections::elect(image, *kind, topic, *index).map(Some);
+                let elect = |image: &_, (topic, index): &(String, i32)| elections::elect(image, *kind, topic, *index);
                 ControllerReply::Partitions(elections::change_each(&mut context, partitions, elect).await)
             }
             ControllerRequest::Reassign { reassignments, may_change_factor } => ControllerReply::Partitions(
@@ -243,6 +271,10 @@ impl Controller {
             }
             ControllerRequest::RelieveLeaders(ids) => {
                 operations::steps::move_leaders(&mut context, ids).await;
+                ControllerReply::Done(Ok(()))
+            }
+            ControllerRequest::ExpireHandovers(leader) => {
+                handovers::expire(&mut context, *leader).await;
                 ControllerReply::Done(Ok(()))
             }
             ControllerRequest::RestoreVote(id, voter) => {
@@ -318,7 +350,7 @@ impl Controller {
                 );
                 tracing::error!(%error, "rejecting a request that would corrupt the metadata; report this as a bug");
                 let reply = request.rejected(&ApiError::new(ErrorCode::UnknownServerError, error.to_string()));
-                return Decision { records: Vec::new(), reply: Some(reply), after: self.clone(), reached_limit: None };
+                return self.rejection(reply, None);
             }
         };
         debug_assert!(
@@ -332,20 +364,31 @@ impl Controller {
             let reason = "The memory limit for configs, ACLs, quotas and credentials has been reached. Remove some, or \
                  increase --memory.";
             let reply = request.rejected(&ApiError::new(ErrorCode::PolicyViolation, reason));
-            let reached_limit = Some(Limit::SettingBytes);
-            return Decision { records: Vec::new(), reply: Some(reply), after: self.clone(), reached_limit };
+            return self.rejection(reply, Some(Limit::SettingBytes));
         }
         let (reply, reached_limit) = ((!context.space.has_overflowed()).then_some(reply), context.reached_limit);
         match isr::update_elr_for_min_isr(&mut context, &after.image).await {
             ElrUpdate::With(records) => {
                 let after = after.with_records(&records);
                 context.records.extend(records);
-                Decision { records: context.records, reply, after, reached_limit }
+                Decision {
+                    records: context.records,
+                    reply,
+                    after,
+                    reached_limit,
+                    forced_elections: context.forced_elections,
+                }
             }
             ElrUpdate::Before(records) => {
-                Decision { after: self.with_records(&records), records, reply: None, reached_limit }
+                let after = self.with_records(&records);
+                Decision { after, records, reply: None, reached_limit, forced_elections: ForcedElections::new() }
             }
         }
+    }
+
+    fn rejection(&self, reply: ControllerReply, reached_limit: Option<Limit>) -> Decision {
+        let forced_elections = ForcedElections::new();
+        Decision { records: Vec::new(), reply: Some(reply), after: self.clone(), reached_limit, forced_elections }
     }
 
     /// Returns true if the metadata that results from `request`, given in `after`, fits the memory limit for configs,
@@ -415,6 +458,7 @@ impl Controller {
             space,
             reached_limit: None,
             yield_budget,
+            forced_elections: ForcedElections::new(),
         }
     }
 }

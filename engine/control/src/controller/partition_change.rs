@@ -53,7 +53,7 @@ pub(super) struct PartitionChange<'a> {
     /// The replicas that have all committed records.
     complete: Vec<i32>,
     /// The replica to elect if the partition needs a new leader. With `None`, the first eligible replica is elected.
-    successor: Option<i32>,
+    witness: Option<i32>,
     is_new_epoch_due: bool,
 }
 
@@ -65,15 +65,7 @@ impl<'a> PartitionChange<'a> {
         min_insync_replicas: Option<usize>,
     ) -> PartitionChange<'a> {
         let (after, complete) = (before.clone(), before.electable().collect());
-        PartitionChange {
-            image,
-            min_insync_replicas,
-            before,
-            after,
-            complete,
-            successor: None,
-            is_new_epoch_due: false,
-        }
+        PartitionChange { image, min_insync_replicas, before, after, complete, witness: None, is_new_epoch_due: false }
     }
 
     /// Removes the fenced brokers from the ISR.
@@ -86,7 +78,7 @@ impl<'a> PartitionChange<'a> {
             "removing fenced brokers from an ISR requires an unfenced member that remains"
         );
         self.after.isr.retain(|member| !self.image.is_fenced(*member));
-        self.successor = Some(witness);
+        self.witness = Some(witness);
         self
     }
 
@@ -133,6 +125,32 @@ impl<'a> PartitionChange<'a> {
         self
     }
 
+    /// Moves the leadership to `member` as a planned change (handover H1). It must be unfenced and in the ISR.
+    pub(super) fn hand_over_to(mut self, member: i32) -> PartitionChange<'a> {
+        if !self.can_hand_over() {
+            return self.with_leader(member);
+        }
+        self.after.successor = Some(member);
+        self
+    }
+
+    /// Cancels the handover, if there is one.
+    pub(super) fn without_successor(mut self) -> PartitionChange<'a> {
+        self.after.successor = None;
+        self
+    }
+
+    /// Returns true if the previous leader still leads, and can take part in a handover.
+    fn can_hand_over(&self) -> bool {
+        if planted!(PlannedElectionIsDirect) {
+            return false;
+        }
+        let leader = self.after.leader;
+        let is_running =
+            leader == self.before.leader && self.after.isr.contains(&leader) && !self.image.is_fenced(leader);
+        is_running && self.image.has_handovers()
+    }
+
     /// Makes `replica` the leader by unclean election. It becomes the only ISR member, and the ELR is cleared. See rule
     /// R22 in `engine/docs/replication.md`.
     pub(super) fn with_unclean_leader(mut self, replica: i32) -> PartitionChange<'a> {
@@ -151,6 +169,7 @@ impl<'a> PartitionChange<'a> {
         let is_new = |replica: &i32| !replicas.contains(replica) || adding.contains(replica);
         self.after.adding = target.iter().copied().filter(is_new).collect();
         self.after.removing = replicas.iter().copied().filter(|replica| !target.contains(replica)).collect();
+        self.after.successor = None;
         self.after.adding.sort_unstable();
         self.after.removing.sort_unstable();
         self.after.replicas = [target, &self.after.removing].concat();
@@ -174,10 +193,15 @@ impl<'a> PartitionChange<'a> {
         self
     }
 
-    /// Cancels the reassignment and drops the replicas that it was adding.
+    /// Cancels the reassignment and drops the replicas that it was adding. If one of them leads, it stays until it has
+    /// handed over, and is meanwhile in both `adding` and `removing`.
     pub(super) fn cancel_reassignment(mut self) -> PartitionChange<'a> {
-        self.end_reassignment(&self.before.adding);
-        self
+        let must_hand_over = |replica: &i32| *replica == self.after.leader && self.can_hand_over();
+        let (leader, followers): (Vec<i32>, Vec<i32>) = self.before.adding.iter().copied().partition(must_hand_over);
+        self.end_reassignment(&followers);
+        self.after.adding.clone_from(&leader);
+        self.after.removing = leader;
+        self.without_successor()
     }
 
     /// Sorts the replicas by their position in `order`. Replicas that it does not list come last.
@@ -193,12 +217,12 @@ impl<'a> PartitionChange<'a> {
             list.retain(|replica| !leaving.contains(replica));
         }
         (self.after.adding, self.after.removing) = (Vec::new(), Vec::new());
-        self.successor.take_if(|successor| leaving.contains(successor));
+        self.witness.take_if(|witness| leaving.contains(witness));
     }
 
     /// Returns true if the partition's reassignment can complete. All of these must hold:
     /// - Every replica being added is in the ISR.
-    /// - No ISR member is fenced.
+    /// - No ISR member is fenced, and at least one is kept.
     /// - If the replication factor shrinks, every replica that is kept is in the ISR. In other reassignments, a kept
     ///   replica may be down.
     fn is_reassignment_done(&self) -> bool {
@@ -207,13 +231,26 @@ impl<'a> PartitionChange<'a> {
         let staying = isr.len() - in_isr(removing);
         let is_enough = removing.len() <= adding.len() || staying == replicas.len() - removing.len();
         let all_unfenced = isr.iter().all(|member| !self.image.is_fenced(*member));
-        self.after.is_being_reassigned() && in_isr(adding) == adding.len() && is_enough && all_unfenced
+        let has_added = adding.iter().all(|replica| isr.contains(replica) || removing.contains(replica));
+        self.after.is_being_reassigned() && has_added && staying > 0 && is_enough && all_unfenced
+    }
+
+    /// Completes the reassignment, unless it removes a running leader. That leader first gets a successor among the
+    /// remaining replicas (handover H2).
+    fn complete_reassignment(&mut self) {
+        let PartitionState { leader, replicas, isr, removing, successor, .. } = &self.after;
+        if !removing.contains(leader) || !self.can_hand_over() {
+            return self.end_reassignment(&removing.clone());
+        }
+        let stays = |replica: &i32| isr.contains(replica) && !removing.contains(replica);
+        let best = replicas.iter().copied().filter(stays).min_by_key(|replica| self.image.demotion(*replica));
+        self.after.successor = successor.filter(stays).or(best);
     }
 
     /// Derives the ELR, leader and epochs and returns the new state, or `None` if nothing changed.
     pub(super) fn build(mut self) -> Option<PartitionState> {
         if self.is_reassignment_done() {
-            self.end_reassignment(&self.after.removing.clone());
+            self.complete_reassignment();
         }
         self.after.keeps_min_isr &= !self.after.adding.is_empty();
         self.after.elr = self.elr();
@@ -223,6 +260,10 @@ impl<'a> PartitionChange<'a> {
             self.elect();
         }
         let PartitionChange { image, before, mut after, is_new_epoch_due, .. } = self;
+        // Handover H6: the leader pauses its producers for as long as it has a successor.
+        let can_succeed =
+            |member: &i32| *member != after.leader && after.isr.contains(member) && !image.is_fenced(*member);
+        after.successor = after.successor.filter(|member| after.leader == before.leader && can_succeed(member));
         let is_clean = after.unclean_epoch == before.unclean_epoch;
         assert!(
             is_clean || before.electable().all(|electable| image.is_fenced(electable)),
@@ -270,7 +311,7 @@ impl<'a> PartitionChange<'a> {
             let unfenced = replicas.filter(|replica| candidates.contains(replica) && !self.image.is_fenced(*replica));
             unfenced.min_by_key(|replica| self.image.is_demoted(*replica))
         };
-        let from_isr = self.successor.or_else(|| first_unfenced(&self.after.isr));
+        let from_isr = self.witness.or_else(|| first_unfenced(&self.after.isr));
         let mut from_elr = first_unfenced(&self.after.elr).filter(|_| from_isr.is_none());
         if planted!(ElrNeverElected) {
             from_elr = None;

@@ -78,6 +78,7 @@ pub(super) fn restore(context: &mut Context<'_>, restore: &RemoteRestore) -> Res
             if !image.is_single_node() {
                 (state.leader, state.last_known_leader) = (NO_LEADER, *leader);
             }
+            state.successor = None;
             let generation = pointer.generation.max(current.generation + 1);
             let mut pointer = RemotePointer { generation, ..pointer.succeeding(&current) };
             if pointer.end > current.end {

@@ -119,6 +119,9 @@ pub enum ControllerRequest {
     /// Moves leaderships away from the demoted brokers, and from the given ones, whose data may reach no follower. Only
     /// the active controller itself makes this request.
     RelieveLeaders(BTreeSet<i32>),
+    /// Forces or cancels the handovers of the given broker, which has made no progress. Only the active controller
+    /// itself makes this request.
+    ExpireHandovers(i32),
     /// Takes the next step towards a vote for the given node and its current disk: removes the vote of the node's
     /// previous disk, or else adds the new one.
     RestoreVote(i32, Voter),
@@ -236,6 +239,8 @@ variants!(ControllerRequest {
     39 => RelieveLeaders(ids),
     #[since(V2)]
     40 => ReserveSchemaIds { topic_id, end },
+    #[since(V3)]
+    41 => ExpireHandovers(leader),
 });
 
 /// A topic to create.
@@ -512,6 +517,7 @@ impl ControllerRequest {
             | ControllerRequest::SetCondition { .. }
             | ControllerRequest::ReserveSchemaIds { .. }
             | ControllerRequest::RelieveLeaders(_)
+            | ControllerRequest::ExpireHandovers(_)
             | ControllerRequest::UpdateMirroredPartitions(_)
             | ControllerRequest::MaintainPartitions
             | ControllerRequest::Operate(_)

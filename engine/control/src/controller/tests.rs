@@ -10,7 +10,7 @@ use engine_metadata::metadata::features::{
     ELIGIBLE_LEADER_REPLICAS_VERSION, METADATA_VERSION, SHARE_VERSION, local_node_info,
 };
 use engine_metadata::metadata::image::Topic;
-use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::metadata::partitions::{IsrChange, PartitionState};
 use engine_metadata::metadata::records;
 use engine_runtime::limits::INTERNAL_PARTITIONS;
 use futures_lite::future::block_on;
@@ -28,20 +28,34 @@ mod slots;
 struct Cluster {
     controller: Controller,
     rng: u64,
+    /// If false, [`Cluster::handle`] also completes the handovers that its request starts.
+    are_leaders_stalled: bool,
 }
 
 impl Cluster {
     fn new(static_configs: &[(&str, &str)]) -> Cluster {
         let configs = static_configs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         let settings = Settings::new(1, configs.collect()).expect("valid settings");
-        let mut cluster = Cluster { controller: Controller::new(settings), rng: 0 };
+        let mut cluster = Cluster { controller: Controller::new(settings), rng: 0, are_leaders_stalled: false };
         let broker = Broker { id: 1, shards: 1, ..Broker::default() };
         cluster.handle(ControllerRequest::RegisterBroker(broker));
         cluster
     }
 
     fn handle(&mut self, request: ControllerRequest) -> ControllerReply {
-        self.decide(request).0
+        let reply = self.decide(request).0;
+        let image = self.controller.image();
+        let nominated = image.nominations.leaders().flat_map(|leader| image.nominations.of(leader));
+        let changes = Vec::from_iter(nominated.map(|id| {
+            let state = image.partition(id.topic_id, id.partition).expect("a nominated partition exists");
+            let PartitionState { leader, leader_epoch, partition_epoch, successor, .. } = *state;
+            let isr = Vec::from_iter(successor.map(|member| (member, Uuid::ZERO)));
+            (id, IsrChange { leader, leader_epoch, partition_epoch, isr })
+        }));
+        if !changes.is_empty() && !self.are_leaders_stalled {
+            self.decide(ControllerRequest::AlterPartitions(changes));
+        }
+        reply
     }
 
     /// Handles a request and applies its records. Returns the reply and the records.
@@ -54,7 +68,10 @@ impl Cluster {
         let Decision { records, reply, after, .. } =
             block_on(self.controller.handle(&request, &mut random, &YieldBudget::default()));
         let decoded = MetadataRecord::decode_all(records::encode_all(&records));
-        assert_eq!(decoded.as_ref(), Ok(&records), "records survive an encoding round trip");
+        let decoded = decoded.expect("the records can be decoded");
+        // A partition's successor is decoded as a record of its own.
+        let has_same_effect = || self.controller.with_records(&decoded).image() == after.image();
+        assert!(decoded == records || has_same_effect(), "records survive an encoding round trip");
         let offset = self.controller.image().offset + records.len() as i64;
         self.controller = after;
         self.controller.apply(&[], offset).expect("applying no records succeeds");

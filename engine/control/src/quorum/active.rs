@@ -22,6 +22,7 @@ use super::message::SnapshotPart;
 use super::storage::raft_log::MAX_ENTRY_BYTES;
 use super::{QuorumError, decode_records};
 use crate::controller::brokers::Registration;
+use crate::controller::handovers::{HANDOVER_TIMEOUT, HandoverTimers};
 use crate::controller::returning::ReturningBrokers;
 use crate::controller::sessions::{Admission, Sessions};
 use crate::controller::slow_brokers::SlowBrokerDetector;
@@ -84,6 +85,7 @@ pub(super) struct QuorumController {
     maintenance_at: Option<Instant>,
     rebalance_at: Option<Instant>,
     returning: ReturningBrokers,
+    handovers: HandoverTimers,
     pub slow_brokers: SlowBrokerDetector,
     /// True if the detector has run since the controller last acted on it.
     has_new_verdict: bool,
@@ -112,6 +114,7 @@ impl QuorumController {
             maintenance_at: None,
             rebalance_at: None,
             returning: ReturningBrokers::default(),
+            handovers: HandoverTimers::default(),
             slow_brokers: SlowBrokerDetector::default(),
             has_new_verdict: false,
             relieved: None,
@@ -233,6 +236,7 @@ impl QuorumController {
             // Drop pending requests, although the entry in flight may still commit. The requesters retry with the next
             // controller.
             (self.queued, self.waiting, self.proposed) = Default::default();
+            self.handovers = HandoverTimers::default();
             (self.maintenance_at, self.rebalance_at) =
                 (Some(self.io.now() + self.sessions.timing().lease), self.next_rebalance());
             match term {
@@ -292,9 +296,17 @@ impl QuorumController {
             && let Some((from, request)) = self.queued.front()
             && let Some(reply) = self.add(&mut draft, request).await
         {
+            if let ControllerRequest::AlterPartitions(changes) = request
+                && let ControllerReply::AlterPartitions(results) = &reply
+            {
+                for ((id, change), _) in changes.iter().zip(results).filter(|(_, result)| result.is_ok()) {
+                    self.handovers.on_isr_change(self.controller.image(), *id, change);
+                }
+            }
             self.waiting.push((*from, reply));
             dependent.extend(self.queued.pop_front().filter(|_| !draft.data.is_empty()).map(|(_, request)| request));
         }
+        self.supervise_handovers(&mut draft, now).await;
         // In a cluster, even a reply without records waits for an entry. Otherwise a deposed controller could confirm
         // state that its successor has changed.
         if draft.data.is_empty() && (self.waiting.is_empty() || self.is_single_node) {
@@ -346,6 +358,24 @@ impl QuorumController {
                 self.next_rebalance().map(|at| if draft.data.len() > before { now + REBALANCE_STEP } else { at });
         }
         self.restore_leaders(draft).await;
+    }
+
+    /// Ends the handovers of a broker that has made no progress. Nominates the next successors of a stopping broker in
+    /// the entry that completes its previous handovers.
+    async fn supervise_handovers(&mut self, draft: &mut Draft, now: Instant) {
+        if let Some(leader) = self.handovers.poll(now, draft.controller.image()) {
+            tracing::warn!(
+                broker = leader,
+                partitions = draft.controller.image().nominations.count(leader),
+                "a handover of leaderships has made no progress for {HANDOVER_TIMEOUT:?}; cancelling the optional moves \
+                 and forcing the others. Check the disk and the network of that broker"
+            );
+            self.add(draft, &ControllerRequest::ExpireHandovers(leader)).await;
+        }
+        let image = draft.controller.image();
+        if !draft.data.is_empty() && image.has_stopping_broker() && image.has_handovers() {
+            self.add(draft, &ControllerRequest::RelieveLeaders(self.slow_brokers.cut_off())).await;
+        }
     }
 
     /// Lets the detector of slow brokers run. Returns true if this node's broker is degraded or should be.
@@ -408,7 +438,7 @@ impl QuorumController {
     /// only a part of the request's change.
     async fn add(&self, draft: &mut Draft, request: &ControllerRequest) -> Option<ControllerReply> {
         let (io, yield_budget) = (&self.io, YieldBudget::new(&self.io));
-        let Decision { records, reply, after, reached_limit } =
+        let Decision { records, reply, after, reached_limit, forced_elections } =
             draft.controller.handle(request, &mut || io.random_u64(), &yield_budget).await;
         if let Some(limit) = reached_limit {
             io.stats().limits[limit].count_reached(1);
@@ -426,6 +456,16 @@ impl QuorumController {
             matches!(record, MetadataRecord::Partition { .. } | MetadataRecord::BrokerStatus { .. })
         };
         records.iter().filter(affects_roles).for_each(|record| tracing::debug!(?record, "proposing metadata record"));
+        for ((broker, reason), partitions) in forced_elections {
+            io.stats().replication.forced_elections[reason as usize].add(partitions);
+            tracing::warn!(
+                broker,
+                partitions,
+                reason = reason.name(),
+                "forced the election of new leaders, because a broker could not complete its handover; records that it \
+                 acknowledged with acks=1 may be lost, and its log gives their number"
+            );
+        }
         draft.changes_voters |= changes_voters;
         draft.data.extend_from_slice(&bytes);
         draft.records.extend(records);

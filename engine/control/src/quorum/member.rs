@@ -333,7 +333,7 @@ impl Member {
     }
 
     /// Waits until the image meets `condition`. It is checked at every change and every controller heartbeat.
-    pub(super) async fn wait_for(&self, condition: impl Fn(&MetadataImage) -> bool) {
+    pub async fn wait_for(&self, condition: impl Fn(&MetadataImage) -> bool) {
         self.changed.wait_until(|| condition(&self.image()).then_some(())).await;
     }
 

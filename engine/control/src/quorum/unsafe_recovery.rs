@@ -104,6 +104,7 @@ impl Survivor {
             for (partition, before) in (0..).zip(&topic.partitions) {
                 let state = PartitionState {
                     leader: NO_LEADER,
+                    successor: None,
                     leader_epoch: before.leader_epoch + UNSAFE_RECOVERY_EPOCH_BUMP,
                     partition_epoch: before.partition_epoch + UNSAFE_RECOVERY_EPOCH_BUMP,
                     // Treat the next election as unclean (replication R22): a lost entry may have removed these

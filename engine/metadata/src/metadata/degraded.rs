@@ -21,7 +21,8 @@ pub enum BrokerCondition {
     Slow(SlowCause),
     /// An operator has degraded the broker with `node drain --leave-isr`. This lasts as long as the drain.
     LeavesIsr,
-    /// The broker is about to stop, and waits for a degraded one to rejoin. Its next registration ends this.
+    /// The broker is about to stop. It hands over its leaderships, and waits for a degraded broker to rejoin the ISRs.
+    /// Its next registration ends this.
     Stopping,
 }
 variants!(BrokerCondition { 1 => Slow(cause), 2 => LeavesIsr, 3 => Stopping });

@@ -21,6 +21,7 @@ use super::configs::resource_configs::{self, ResourceKind};
 use super::configs::{dynamic_configs, topic_configs};
 use super::degraded::BrokerCondition;
 use super::delta::MetadataDelta;
+use super::handovers::Nominations;
 use super::mirrors::Mirrors;
 use super::operations::{NodeMode, Operations};
 use super::partitions::PartitionState;
@@ -81,6 +82,8 @@ pub struct MetadataImage {
     pub brokers: BTreeMap<i32, Arc<Broker>>,
     /// The number of replicas on each shard of each broker.
     pub shard_counts: ShardCounts,
+    /// The partitions whose leaders are handing over.
+    pub nominations: Nominations,
     /// The quorum voters by node id. Empty in single-node mode.
     pub voters: BTreeMap<i32, Voter>,
     /// The former voters that UnregisterController still accepts. They have no other effect on the cluster.
@@ -137,6 +140,7 @@ impl Default for MetadataImage {
             metric_names: Map::default(),
             brokers: BTreeMap::new(),
             shard_counts: ShardCounts::default(),
+            nominations: Nominations::default(),
             voters: BTreeMap::new(),
             removed_controllers: BTreeSet::new(),
             node_infos: Map::default(),
@@ -362,6 +366,7 @@ impl MetadataImage {
             | MetadataRecord::ChosenClusterId { .. }
             | MetadataRecord::Topic { .. }
             | MetadataRecord::Partition { .. }
+            | MetadataRecord::Nomination { .. }
             | MetadataRecord::ProducerIds { .. }
             | MetadataRecord::SchemaIds(_)
             | MetadataRecord::Feature { .. }
@@ -391,11 +396,19 @@ impl MetadataImage {
             MetadataRecord::Partition { topic_id, partition, state } => {
                 self.set_partition(*topic_id, *partition, state)?;
             }
+            MetadataRecord::Nomination { id, successor } => {
+                let before = self.partition(id.topic_id, id.partition).ok_or(ApplyError::NoTopic(id.topic_id))?;
+                let state = PartitionState { successor: Some(*successor), ..before.clone() };
+                self.set_partition(id.topic_id, id.partition, &state)?;
+            }
             MetadataRecord::RemoveTopic { id } => {
                 // The topic may be unknown: for a deleted topic, a snapshot contains only this record.
                 if let Some(topic) = self.topics.get(id).cloned() {
                     self.partition_count -= topic.partitions.len();
-                    topic.partitions.iter().for_each(|state| self.shard_counts.replace(Some(state), None));
+                    for (partition, state) in (0..).zip(&topic.partitions) {
+                        self.shard_counts.replace(Some(state), None);
+                        self.nominations.replace(PartitionId { topic_id: *id, partition }, Some(state), None);
+                    }
                     self.name_bytes -= topic.name.len();
                     self.topics.remove_mut(id);
                     for partition in self.remote.partitions_of(*id).collect::<Vec<_>>() {
@@ -567,6 +580,7 @@ impl MetadataImage {
             metric_names: _,
             brokers,
             shard_counts: _,
+            nominations: _,
             voters,
             removed_controllers,
             node_infos,
@@ -708,6 +722,7 @@ impl MetadataImage {
         let index = usize::try_from(partition)
             .map_err(|_| ApplyError::NoPartition { topic: topic.name.to_string(), partition })?;
         self.shard_counts.replace(topic.partitions.get(index), Some(state));
+        self.nominations.replace(PartitionId { topic_id: id, partition }, topic.partitions.get(index), Some(state));
         match index.cmp(&topic.partitions.len()) {
             Ordering::Less => topic.partitions[index] = state.clone(),
             Ordering::Equal => {
@@ -786,6 +801,7 @@ impl MetadataDelta {
                 self.topics.insert(*id);
             }
             MetadataRecord::Partition { topic_id, .. }
+            | MetadataRecord::Nomination { id: PartitionId { topic_id, .. }, .. }
             | MetadataRecord::Move { topic_id, .. }
             | MetadataRecord::MirroredTopic { topic_id, .. }
             | MetadataRecord::MirrorSeal { id: PartitionId { topic_id, .. }, .. }
@@ -934,7 +950,10 @@ mod tests {
         samples.retain(|it| !matches!(it, MetadataRecord::Topic { .. } | MetadataRecord::RemoveTopic { .. }));
         samples.sort_by_key(|it| matches!(it, MetadataRecord::UnregisterBroker { .. }));
         for sample in &mut samples {
-            if let MetadataRecord::MirrorPosition { id: at, .. } | MetadataRecord::MirrorSeal { id: at, .. } = sample {
+            if let MetadataRecord::MirrorPosition { id: at, .. }
+            | MetadataRecord::MirrorSeal { id: at, .. }
+            | MetadataRecord::Nomination { id: at, .. } = sample
+            {
                 *at = PartitionId { topic_id: id, partition: 3 };
             }
         }

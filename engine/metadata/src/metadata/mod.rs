@@ -12,6 +12,7 @@ pub mod dead_letters;
 pub mod degraded;
 mod delta;
 pub mod features;
+pub mod handovers;
 pub mod image;
 pub mod min_isr;
 pub mod mirrors;

@@ -50,6 +50,9 @@ pub struct PartitionState {
     /// another reason. The broker's log is on the shard `slot % shards`. An entry never changes, and stays until the
     /// topic is deleted.
     pub slots: Vec<(i32, u32)>,
+    /// The ISR member to which the leader should [hand over](super::handovers). The frozen encoding of this type omits
+    /// it, so the metadata log has it in a [`Nomination`](super::MetadataRecord::Nomination).
+    pub successor: Option<i32>,
 }
 fields!(PartitionState {
     leader,
@@ -64,7 +67,7 @@ fields!(PartitionState {
     last_known_leader,
     keeps_min_isr,
     slots
-});
+} omitted { successor });
 
 impl PartitionState {
     /// Creates the state of a new partition, led by the first member of `isr`. Its replicas have no slots yet.
@@ -97,6 +100,7 @@ impl PartitionState {
         last_known_leader: NO_LEADER,
         keeps_min_isr: false,
         slots: Vec::new(),
+        successor: None,
     };
 
     /// Returns the slot of `broker`, or `None` if the broker has no log of the partition.
@@ -193,7 +197,7 @@ fields!(IsrChange { leader, leader_epoch, partition_epoch, isr });
 impl IsrChange {
     /// Returns the broker that the leader wants to hand leadership to, or `None` if this is an ordinary ISR change.
     ///
-    /// A leader that cannot write asks for a handover by omitting itself from `isr`. The first broker listed is the
+    /// A leader asks for the election of a successor by omitting itself from `isr`. The first broker listed is the
     /// proposed leader, and the actual ISR stays unchanged unless that broker is in the ELR. The formal replication
     /// model states this as rule R24.
     #[inline]

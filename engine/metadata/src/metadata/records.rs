@@ -56,6 +56,14 @@ pub enum MetadataRecord {
         /// The partition's complete new state.
         state: PartitionState,
     },
+    /// Sets [`PartitionState::successor`]. It exists from level 3. [`MetadataRecord::encode`] writes it directly after a
+    /// `Partition` record whose state has a successor.
+    Nomination {
+        /// The partition.
+        id: PartitionId,
+        /// The broker id of the successor.
+        successor: i32,
+    },
     /// Deletes a topic with its partitions and configs.
     RemoveTopic {
         /// The id of the topic to delete.
@@ -334,6 +342,8 @@ variants!(MetadataRecord {
     37 => BrokerCondition { id, condition },
     #[since(V2)]
     38 => SchemaIds(ids),
+    #[since(V3)]
+    39 => Nomination { id, successor },
 });
 
 /// An error decoding a metadata record.
@@ -368,7 +378,13 @@ impl MetadataRecord {
     pub fn exists_in(&self, version: Version) -> bool {
         let mut encoder = Encoder::new(version);
         self.put(&mut encoder);
-        encoder.finish().is_some()
+        encoder.finish().is_some() && self.nomination().is_none_or(|record| record.exists_in(version))
+    }
+
+    /// Returns the record that stores the successor of a `Partition` record, if that has one.
+    fn nomination(&self) -> Option<MetadataRecord> {
+        let &MetadataRecord::Partition { topic_id, partition, ref state } = self else { return None };
+        Some(MetadataRecord::Nomination { id: PartitionId { topic_id, partition }, successor: state.successor? })
     }
 
     /// Appends the encoded record to `out`.
@@ -379,6 +395,9 @@ impl MetadataRecord {
         let (header, body) = out[start..].split_at_mut(LENGTH_BYTES);
         let length = u32::try_from(body.len()).expect("a metadata record is smaller than 4 GiB");
         header.copy_from_slice(&length.to_le_bytes());
+        if let Some(nomination) = self.nomination() {
+            nomination.encode(out);
+        }
     }
 
     /// Decodes and consumes the record at the front of `bytes`.

@@ -8,14 +8,18 @@
 //!
 //! The replication model in `engine/model` states this as S9 and R9.
 
+mod handover;
+
 use std::ops::Range;
 use std::time::Duration;
 
 use engine_metadata::metadata::degraded::MIN_COPIES;
+use engine_metadata::metadata::handovers::Demotion;
 use engine_metadata::metadata::partitions::{IsrChange, NO_EPOCH};
 use engine_runtime::io::Instant;
 use engine_runtime::stats::health::NEGLIGIBLE_DELAY;
 
+use self::handover::{Handover, HandoverKind};
 use super::catch_up::CatchUp;
 use super::joining::{JoinTrial, TRIAL_TIMEOUT};
 use super::lag::LagTracker;
@@ -62,6 +66,12 @@ pub(super) struct Leader {
     pub no_handover_until: Option<Instant>,
     /// Since when only this leader's connections have kept the partition from committing.
     isolated_since: Option<Instant>,
+    /// True from level 3.
+    can_hand_over: bool,
+    handover: Option<Handover>,
+    /// True if a handover has requested its election in this partition epoch. Even after a withdrawal, the controller
+    /// may accept that request, or may have accepted it already (handover H8).
+    has_requested_election: bool,
 }
 
 /// An ISR change that the leader has proposed to the controller in the current partition epoch, and the time at which
@@ -84,6 +94,8 @@ struct Progress {
     is_staying: bool,
     /// True if a reassignment is adding the follower.
     is_adding: bool,
+    /// True if the follower's broker is about to stop. It may have been degraded until then.
+    is_stopping: bool,
     /// True if the follower's broker is degraded, so that it belongs only to an ISR that needs it (R27).
     is_unwanted: bool,
     /// True if the follower is unwanted, and the ISR in the metadata can spare it.
@@ -95,6 +107,8 @@ struct Progress {
     progressed_at: Instant,
     /// True if the link has connected again since then.
     has_reconnected: bool,
+    /// During a handover, when the follower last acknowledged records or was receiving some.
+    gained_at: Instant,
     /// True if the follower is overdue, and no bytes have reached it even on a new connection.
     is_cut_off: bool,
     /// True if the leader has asked the controller to add this follower to the ISR during the current partition epoch.
@@ -136,12 +150,14 @@ impl Progress {
             is_in_elr: false,
             is_staying: false,
             is_adding: false,
+            is_stopping: false,
             is_unwanted: false,
             is_excluded: false,
             is_copying_backlog: false,
             trial: JoinTrial::default(),
             progressed_at: Instant::default(),
             has_reconnected: false,
+            gained_at: Instant::default(),
             is_cut_off: false,
             is_proposed: false,
             durable_end: None,
@@ -198,6 +214,9 @@ impl Leader {
             storage_errors: None,
             no_handover_until: None,
             isolated_since: None,
+            can_hand_over: false,
+            handover: None,
+            has_requested_election: false,
         }
     }
 
@@ -238,6 +257,7 @@ impl Leader {
                 is_in_elr: state.elr.contains(&broker),
                 is_staying: image.is_staying(state, broker),
                 is_adding: state.adding.contains(&broker),
+                is_stopping: image.demotion(broker) == Demotion::Stopping,
                 is_unwanted: image.is_unwanted_in_isr(state, broker),
                 is_excluded: image.is_excluded_from_isr(state, min_insync_replicas, broker),
                 is_proposed,
@@ -252,6 +272,9 @@ impl Leader {
         self.min_isr = state.effective_min_isr(min_insync_replicas);
         self.allows_unclean = allows_unclean_election && state.replicas.len() > 1;
         self.request.take_if(|_| is_newer);
+        self.has_requested_election &= !is_newer;
+        self.can_hand_over = image.has_handovers();
+        self.apply_nomination(now, metadata);
     }
 
     /// Returns the followers in the ISR as the controller has confirmed it, ignoring proposed changes.
@@ -321,7 +344,7 @@ impl Leader {
 
     /// Returns true if the leader needs its periodic replication check (tick), in any of these cases:
     ///
-    /// - An ISR change is pending, or the leader was isolated at the last check.
+    /// - An ISR change or a handover is pending, or the leader was isolated at the last check.
     /// - The leader's log has unflushed records.
     /// - A follower in the ISR is not up to date, has reported a storage error, or should leave.
     /// - A follower outside the ISR is not fenced, and could rejoin or is not up to date.
@@ -333,7 +356,8 @@ impl Leader {
             true => is_up_to_date(it) && !it.is_excluded,
             false => it.is_fenced || it.is_excluded && is_up_to_date(it),
         };
-        self.request.is_some() || self.is_isolated() || log.durable_end < log.end || !self.followers.iter().all(is_idle)
+        let is_changing = self.request.is_some() || self.has_handover();
+        is_changing || self.is_isolated() || log.durable_end < log.end || !self.followers.iter().all(is_idle)
     }
 
     /// Returns true if the leader may serve clients, because it is sure that no other leader has been elected. That
@@ -553,7 +577,8 @@ impl Leader {
     }
 
     /// Queues a request for the controller to move leadership to a healthy in-sync follower, if the leader's own disk
-    /// hangs, is slow or rejects writes. Returns true if a request was queued.
+    /// hangs, is slow or rejects writes. A leader whose disk is slow but still flushes in time starts a handover instead.
+    /// Returns true in both cases.
     ///
     /// See rule R24 in `engine/docs/replication.md`.
     pub(super) fn request_handover(
@@ -565,8 +590,9 @@ impl Leader {
     ) -> bool {
         let has_storage_error =
             self.storage_errors.is_some_and(|(since, last, end)| end == log.end && last.since(since) >= timeouts.retry);
-        let is_failing = is_disk_hung || has_storage_error || self.lag.is_lagging(now, timeouts);
-        let is_due = is_failing && self.no_handover_until <= Some(now);
+        let is_failing = is_disk_hung || has_storage_error || self.lag.is_overdue(now, timeouts);
+        let is_slow = self.lag.is_lagging(now, timeouts) && !self.has_handover();
+        let is_due = (is_failing || is_slow) && self.no_handover_until <= Some(now);
         let is_fit = |it: &&Progress| {
             !it.is_fenced
                 && !it.has_storage_error
@@ -576,7 +602,10 @@ impl Leader {
         let Some(successor) = self.in_isr().find(is_fit).filter(|_| is_due && self.request.is_none()) else {
             return false;
         };
-        self.propose_successor(now, successor.peer);
+        match self.can_hand_over && !is_failing {
+            true => self.handover = Some(Handover::new(now, successor.peer.broker, HandoverKind::SlowDisk)),
+            false => self.propose_successor(now, successor.peer),
+        }
         true
     }
 
@@ -656,6 +685,11 @@ impl Leader {
             }
             self.request = Some(PendingIsrChange { change: self.change_to(&isr), next_at: now });
         }
+        self.due_request(now, timeouts)
+    }
+
+    /// Returns the pending request if it should be sent now, and schedules its retry.
+    fn due_request(&mut self, now: Instant, timeouts: ReplicationTimeouts) -> Option<IsrChange> {
         let request = self.request.as_mut().filter(|request| now >= request.next_at)?;
         request.next_at = now + timeouts.retry;
         Some(request.change.clone())
@@ -679,7 +713,10 @@ impl Leader {
         // Replication R19: it must have adopted the log start offset, or deleted records would reappear if it were
         // elected.
         let is_ready = follower.durable_start >= log_start && !follower.is_fenced && now >= follower.excluded_until;
-        let delays_commits = follower.is_unwanted || follower.is_copying_backlog || follower.is_lagging(now, timeouts);
+        let delays_commits = follower.is_unwanted
+            || follower.is_stopping
+            || follower.is_copying_backlog
+            || follower.is_lagging(now, timeouts);
         is_ready
             && follower.is_working(now, timeouts)
             && !(delays_commits && self.can_spare(follower, self.in_isr(), now, timeouts))
@@ -716,23 +753,24 @@ impl Leader {
         if planted!(ExpandBehindAll) {
             needed = 0;
         }
+        let may_lag = |it: &Progress| self.is_gaining_successor(it, now, timeouts);
         let belongs = |it: &&Progress| {
             let has_all = it.durable_end >= Some(needed);
             // Remove a stalled follower even below min ISR: produces waiting for it would tie up request memory that
             // other topics need.
-            let is_stalled = it.has_storage_error || it.lag.is_stuck(now, timeouts);
+            let is_stalled = it.has_storage_error || it.lag.is_stuck(now, timeouts) && !may_lag(it);
             !is_stalled && (it.is_in_isr || has_all && self.may_join(it, now, start, timeouts))
         };
         let mut desired: Vec<&Progress> = self.followers.iter().filter(belongs).collect();
         // Slowness by itself never shrinks the ISR below its minimum, which would stop all commits. The last follower
         // also stays while it is cut off, because the fault may be this leader's, and the follower its only successor.
         while desired.len() >= self.min_isr
-            && let Some(overdue) = desired.iter().position(|it| it.lag.is_overdue(now, timeouts))
+            && let Some(overdue) = desired.iter().position(|it| it.lag.is_overdue(now, timeouts) && !may_lag(it))
             && !(desired.len() == 1 && desired[overdue].is_cut_off)
         {
             desired.remove(overdue);
         }
-        let delays_commits = |it: &Progress| it.is_unwanted || it.is_lagging(now, timeouts);
+        let delays_commits = |it: &Progress| (it.is_unwanted || it.is_lagging(now, timeouts)) && !may_lag(it);
         while let Some(slow) = desired
             .iter()
             .position(|it| delays_commits(it) && self.can_spare(it, desired.iter().copied(), now, timeouts))
@@ -754,6 +792,11 @@ impl Leader {
         }
     }
 
+    /// Returns the request that only raises the partition epoch.
+    fn unchanged_isr(&self) -> IsrChange {
+        self.change_to(&Vec::from_iter(self.in_isr().map(|it| it.peer.broker)))
+    }
+
     /// Withdraws an ISR change that the controller rejected, by proposing the current, unchanged ISR in its place.
     ///
     /// Simply forgetting the change would be unsafe: it may have been sent more than once, and the controller could
@@ -763,8 +806,7 @@ impl Leader {
         if planted!(NoWithdraw) {
             return;
         }
-        let isr: Vec<i32> = self.in_isr().map(|it| it.peer.broker).collect();
-        let withdrawal = self.change_to(&isr);
+        let withdrawal = self.unchanged_isr();
         let is_open = |request: &&mut PendingIsrChange| request.change == *rejected && *rejected != withdrawal;
         let Some(request) = self.request.as_mut().filter(is_open) else { return };
         *request = PendingIsrChange { change: withdrawal, next_at: Instant::default() };

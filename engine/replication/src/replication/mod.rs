@@ -98,6 +98,27 @@ pub enum Backlog {
     Other,
 }
 
+/// How a leader treats the batches of producers that expect an acknowledgement.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WriteMode {
+    /// Batches are appended, and acknowledged as their `acks` demand.
+    Normal,
+    /// Batches wait, because the leader is handing over (handover H3).
+    Paused,
+    /// `acks=1` counts as `acks=all`, because an abandoned handover may still complete (handover H8).
+    CommitFirst,
+}
+
+/// The offsets below which records survive a clean election. Unlike the high watermark, they also advance while the ISR
+/// is below its minimum size.
+#[derive(Debug, Clone, Copy)]
+pub struct ReplicatedEnds {
+    /// The lowest durable end of the electable replicas that the leader can reach.
+    pub running: i64,
+    /// The lowest known durable end of all electable replicas.
+    pub all: i64,
+}
+
 /// The timeouts that a partition leader applies to replication.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplicationTimeouts {
@@ -477,6 +498,41 @@ impl Replica {
         change
     }
 
+    /// Returns true if this leader has a successor, and so needs calls of [`Replica::advance_handover`].
+    #[inline]
+    pub fn has_handover(&self) -> bool {
+        self.as_leader().is_some_and(Leader::has_handover)
+    }
+
+    /// Pauses or resumes the producers for a handover, and returns a request to send to the controller now, if any.
+    /// Call it after every change of this replica or its log, and at each tick.
+    pub fn advance_handover(
+        &mut self,
+        now: Instant,
+        lease: &LeaderLease,
+        log: LogView<'_>,
+        timeouts: ReplicationTimeouts,
+    ) -> Option<IsrChange> {
+        let Role::Leader(leader) = &mut self.role else { return None };
+        leader.advance_handover(now, lease, log, timeouts)
+    }
+
+    /// Returns the present treatment of produced batches.
+    #[inline]
+    pub fn write_mode(&self) -> WriteMode {
+        self.as_leader().map_or(WriteMode::Normal, Leader::write_mode)
+    }
+
+    /// Returns true if this leader's handover waits for `follower` to flush records.
+    pub fn handover_awaits(&self, follower: i32) -> bool {
+        self.as_leader().is_some_and(|leader| leader.has_handover() && leader.is_awaited(follower))
+    }
+
+    /// Returns how far the electable replicas have flushed, or `None` on a follower.
+    pub fn replicated_ends(&self, now: Instant, lease: &LeaderLease, log: LogView<'_>) -> Option<ReplicatedEnds> {
+        Some(self.as_leader()?.replicated_ends(now, lease, log))
+    }
+
     /// Withdraws an ISR change that this leader proposed and the controller rejected. Accepted changes arrive through
     /// the metadata instead (rule R9 in `engine/docs/replication.md`).
     pub fn on_isr_change_rejected(&mut self, rejected: &IsrChange) {
@@ -515,6 +571,10 @@ impl Replica {
         let mut is_stale = append.leader_epoch < self.epoch;
         if planted!(ZombieAppend) {
             is_stale = false;
+        }
+        // Handover H9: the sender has yet to apply its own newer epoch. A fence would make it fail its waiting batches.
+        if is_stale && self.leader() == Some(leader) {
+            return Step::Respond(append.rejected(message::AppendError::NotReady));
         }
         if is_stale {
             return Step::Respond(AppendResponse::Fenced(self.epoch));

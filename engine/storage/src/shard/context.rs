@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use engine_metadata::metadata::partitions::PartitionState;
 use engine_metadata::metadata::{MetadataImage, Settings};
+use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Instant, Io};
 use engine_runtime::memory::{CachePool, MemoryBudget};
 
@@ -56,6 +57,20 @@ pub(crate) struct ShardContext {
     pub(super) rate_limiters: Arc<NodeRateLimiters>,
     pub(super) cache_pool: Arc<CachePool>,
     pub(super) transaction_ends: Arc<TransactionEnds>,
+    /// Notified when a handover no longer pauses the producers of a partition, whether or not the leader has changed.
+    pub(super) pause_ended: Notify,
+    pub(super) shutdown_step: Cell<ShutdownStep>,
+}
+
+/// The effect that the controlled shutdown of a broker in a cluster has on producers so far.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum ShutdownStep {
+    #[default]
+    None,
+    /// Partitions below their minimum ISR size reject all batches, because a replica without them may lead next.
+    Announced,
+    /// All partitions reject all batches.
+    ProducersStopped,
 }
 
 impl ShardContext {

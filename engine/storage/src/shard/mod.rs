@@ -288,6 +288,8 @@ impl Shard {
             rate_limiters: start.rate_limiters,
             cache_pool: start.cache_pool,
             transaction_ends: start.transaction_ends,
+            pause_ended: Notify::default(),
+            shutdown_step: Cell::default(),
             io: start.io,
             settings: start.settings,
             number: start.number.0,

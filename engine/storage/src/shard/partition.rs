@@ -18,6 +18,7 @@ use engine_metadata::metadata::configs::topic_configs::TopicConfig;
 use engine_metadata::metadata::image::Topic;
 use engine_metadata::metadata::is_internal;
 use engine_metadata::metadata::mirrors::Seal;
+use engine_replication::replication::WriteMode;
 use engine_runtime::io::Instant;
 use engine_runtime::limits::MAX_LOG_END_OFFSET;
 use wire::protocol::ErrorCode;
@@ -290,12 +291,18 @@ impl Partition {
     pub(crate) fn become_leader(&mut self, epoch: i32) {
         assert!(epoch >= self.role.epoch, "{}: the leader epoch must not decrease", self.name);
         let is_change = self.epoch_if_leader() != Some(epoch);
+        let is_elected = is_change && !self.continues_in(epoch);
         (self.role.epoch, self.role.is_leader) = (epoch, true);
         let mut log = self.log.borrow_mut();
         let end = log.log_end_offset();
         log.epochs().assign(epoch, end);
-        if is_change && self.replicated.is_some() {
+        if is_elected {
+            self.role.first_epoch = epoch;
+        }
+        if is_elected && let Some(replicated) = &mut self.replicated {
+            self.role.verifications.invalidate_all();
             self.role.rejections.on_elected(end);
+            replicated.acknowledged.on_elected(end);
         }
         self.mirror.iter_mut().for_each(|mirror| **mirror = MirrorRole::new(mirror.seal, &log));
         // A mirror copies lost markers from its source again.
@@ -304,6 +311,23 @@ impl Partition {
         if is_change || self.has_lost_markers {
             log.watchers.mark_all();
         }
+    }
+
+    /// Returns true if this replica leads the epoch directly before `epoch`, so that no other broker has led in between.
+    pub(super) fn continues_in(&self, epoch: i32) -> bool {
+        self.epoch_if_leader() == Some(epoch - 1)
+    }
+
+    /// Returns true if this replica has been the only leader from `epoch` on.
+    pub(super) fn leads_since(&self, epoch: i32) -> bool {
+        self.role.is_leader && self.role.first_epoch <= epoch
+    }
+
+    /// Returns the treatment of a produced batch. A handover does not pause `acks=0`: such a producer would not
+    /// send the batch to the successor, whereas replication may still deliver it.
+    #[inline]
+    pub(super) fn write_mode(&self, acks: i16) -> WriteMode {
+        self.replicated.as_ref().filter(|_| acks != 0).map_or(WriteMode::Normal, |it| it.replica().write_mode())
     }
 
     pub(super) fn has_lost_markers(&self) -> bool {
@@ -322,6 +346,11 @@ impl Partition {
     /// not invalidate guards when transactions end. If this replica kept them, it could accept a stale one after
     /// becoming leader again.
     pub(super) fn resign(&mut self) {
+        if let Some(replicated) = self.replicated.as_mut().filter(|_| self.role.is_leader) {
+            let log = self.log.borrow();
+            let acknowledged_end = if self.relaxed { log.log_end_offset() } else { log.durable_end_offset() };
+            replicated.acknowledged.on_resigned(log.committed_end(), acknowledged_end);
+        }
         self.close(ErrorCode::NotLeaderOrFollower);
         self.role.verifications.invalidate_all();
         self.role.is_leader = false;
@@ -753,7 +782,7 @@ impl Partition {
         let CommitTarget { epoch, end, acks_all, .. } = target;
         let reached = if acks_all { self.committed_end() } else { self.log.borrow().durable_end_offset() };
         match () {
-            () if self.epoch_if_leader() != Some(epoch) => waiter.fail(ErrorCode::NotLeaderOrFollower),
+            () if !self.leads_since(epoch) => waiter.fail(ErrorCode::NotLeaderOrFollower),
             () if end <= reached => waiter.succeed(),
             () if !acks_all => self.role.waiters.flushed.insert(end, waiter),
             () if self.has_enough_replicas() => self.role.waiters.committed.insert(end, waiter),

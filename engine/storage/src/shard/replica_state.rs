@@ -2,13 +2,16 @@
 //!
 //! A partition reads this state to decide what clients may append and see. Only the services in `replicas` change it.
 
+mod acknowledged;
 pub(super) mod follower_link;
 pub(super) mod lease;
 
 use std::rc::Rc;
 
-use engine_replication::replication::{LogView, Replica};
-use engine_runtime::io::Instant;
+use acknowledged::AcknowledgedRecords;
+use engine_metadata::metadata::partitions::IsrChange;
+use engine_replication::replication::{LogView, Replica, ReplicatedEnds, ReplicationTimeouts, WriteMode};
+use engine_runtime::io::{Instant, Io};
 use follower_link::FollowerLink;
 use lease::LeaseState;
 
@@ -38,6 +41,9 @@ pub(super) struct Replicated {
     leader_high_watermark: i64,
     /// The state that the partition's watchers have seen.
     readability: Option<Readability>,
+    /// Since when a handover has paused the producers, as of the last [`Replicated::update_pause`].
+    pub(super) paused_since: Option<Instant>,
+    pub(super) acknowledged: AcknowledgedRecords,
 }
 
 /// The parts of a replica's state that decide whether a consumer's read fails.
@@ -62,6 +68,8 @@ impl Replicated {
             leader_link: None,
             leader_high_watermark: 0,
             readability: None,
+            paused_since: None,
+            acknowledged: AcknowledgedRecords::default(),
         }
     }
 
@@ -99,6 +107,30 @@ impl Replicated {
 
     pub(super) fn replica_mut(&mut self) -> &mut Replica {
         &mut self.replica
+    }
+
+    /// Calls [`Replica::advance_handover`] with this broker's lease.
+    pub(super) fn advance_handover(
+        &mut self,
+        now: Instant,
+        log: &Log,
+        timeouts: ReplicationTimeouts,
+    ) -> Option<IsrChange> {
+        self.replica.advance_handover(now, &self.lease.contacts(), view(log), timeouts)
+    }
+
+    /// Calls [`Replica::replicated_ends`] with this broker's lease.
+    pub(super) fn replicated_ends(&self, now: Instant, log: LogView<'_>) -> Option<ReplicatedEnds> {
+        self.replica.replicated_ends(now, &self.lease.contacts(), log)
+    }
+
+    /// Notes the start or the end of a handover's pause. Returns true for the end.
+    pub(super) fn update_pause(&mut self, io: &Io) -> bool {
+        if self.replica.write_mode() != WriteMode::Paused {
+            return self.paused_since.take().is_some();
+        }
+        self.paused_since.get_or_insert_with(|| io.now());
+        false
     }
 
     /// Returns the number of offsets by which this follower trails the leader's high watermark; 0 on a leader.

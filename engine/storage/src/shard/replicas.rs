@@ -172,7 +172,19 @@ impl Replication {
 
     /// Waits until there are ISR changes to send to the controller, and takes all of them.
     pub async fn next_isr_changes(&self) -> Vec<(PartitionId, IsrChange)> {
-        self.isr.next_changes().await
+        self.replicas.next_isr_changes().await
+    }
+
+    /// Begins a shutdown: the partitions below their minimum ISR size reject all further batches of producers.
+    pub fn announce_shutdown(&self) {
+        self.replicas.announce_shutdown();
+    }
+
+    /// Rejects all further batches of producers, for a shutdown. Then waits until the partitions that this shard still
+    /// leads are flushed on every running replica that could be elected. The wait also ends after `max_stall` without
+    /// progress, and at `deadline`. Returns the number of acknowledged records that an electable replica may miss.
+    pub fn stop_producers(&self, max_stall: Duration, deadline: Instant) -> LocalFuture<'_, i64> {
+        Box::pin(self.replicas.stop_producers(max_stall, deadline))
     }
 
     /// Handles the controller's response to an ISR change.

@@ -9,6 +9,8 @@ use crate::log::producers::cache::ProducerMemory;
 pub(super) struct LeaderState {
     /// The epoch in which this replica is, or last was, the leader; −1 if it never was.
     pub epoch: i32,
+    /// The first of the consecutive epochs up to `epoch` that this replica has led without an interruption.
+    pub first_epoch: i32,
     /// True if this replica is currently the leader.
     pub is_leader: bool,
     /// Batches that wait to be flushed or replicated.
@@ -26,6 +28,7 @@ impl LeaderState {
     pub(super) fn new(memory: ProducerMemory) -> LeaderState {
         LeaderState {
             epoch: -1,
+            first_epoch: -1,
             is_leader: false,
             waiters: CommitWaiters::default(),
             verifications: Verifications::new(memory.clone()),

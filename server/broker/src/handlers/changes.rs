@@ -204,6 +204,7 @@ fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
         | R::SetCondition { .. }
         | R::ReserveSchemaIds { .. }
         | R::RelieveLeaders(_)
+        | R::ExpireHandovers(_)
         | R::RestoreVote(..)
         | R::ChangeRemote(_)
         | R::ChangeMirror(..)

@@ -3,12 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::time::Duration;
 
 use engine_control::controller::elections::{self, ElectionType, Reassignment};
 use engine_control::controller::features::FeatureUpdate;
 use engine_control::controller::{ControllerReply, ControllerRequest};
 use engine_metadata::metadata::image::MetadataImage;
-use engine_runtime::io::YieldBudget;
+use engine_runtime::io::{Instant, YieldBudget};
 use wire::protocol::messages::alter_partition_reassignments::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, ReassignablePartitionResponse,
     ReassignableTopicResponse,
@@ -34,6 +35,9 @@ use crate::limits::{CHANGE_ELEMENT_BYTES, ELEMENT_BYTES};
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::authorizer::{Operation, Resource, denial_message};
 use crate::working_memory::charge;
+
+/// How often ElectLeaders checks whether a handover has ended.
+const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Length in bytes to which overlong topic names in a request are truncated, to save memory. One more than the longest
 /// valid name, so a truncated name stays invalid.
@@ -118,8 +122,21 @@ pub async fn elect_leaders(broker: &Rc<Broker>, context: &RequestContext) -> Res
     let partitions: Vec<_> =
         topics.iter().flat_map(|(name, indexes)| indexes.iter().map(|index| (truncate_name(name), *index))).collect();
     let error_code = kind.as_ref().err().map_or(ErrorCode::None, |rejected| rejected.error).code();
+    let is_preferred = kind == Ok(ElectionType::Preferred);
     let (count, requested) = (partitions.len(), kind.map(|kind| ControllerRequest::ElectLeaders { kind, partitions }));
-    let mut results = change_partitions(broker, context, count, requested).await?;
+    let deadline = broker.io().now() + Duration::from_millis(request.timeout_ms.max(0) as u64);
+    let mut results = Vec::from_iter(change_partitions(broker, context, count, requested).await?);
+    if is_preferred && image.has_handovers() {
+        let yield_budget = YieldBudget::new(broker.io());
+        let partitions = topics.iter().flat_map(|(name, indexes)| indexes.iter().map(move |index| (name, *index)));
+        for ((topic, index), (code, _)) in partitions.zip(&mut results) {
+            yield_budget.spend(1).await;
+            if *code == ErrorCode::None.code() {
+                *code = wait_for_preferred_leader(broker, topic, index, deadline).await.code();
+            }
+        }
+    }
+    let mut results = results.into_iter();
     let topic_result = |(topic, indexes): (_, Vec<i32>)| {
         let result =
             |(partition_id, (error_code, error_message))| PartitionResult { partition_id, error_code, error_message };
@@ -132,6 +149,21 @@ pub async fn elect_leaders(broker: &Rc<Broker>, context: &RequestContext) -> Res
     let replica_election_results =
         topics.into_iter().map(topic_result).filter(|_| error_code == 0 || is_named).collect();
     context.respond(&ElectLeadersResponse { error_code, replica_election_results, ..Default::default() })
+}
+
+/// Waits for the end of a partition's handover, and returns the result of its preferred election. Tools check the leader
+/// directly after a success.
+async fn wait_for_preferred_leader(broker: &Broker, topic: &str, index: i32, deadline: Instant) -> ErrorCode {
+    loop {
+        match broker.image().topic(topic).and_then(|topic| topic.partitions.get(index as usize)) {
+            None => return ErrorCode::UnknownTopicOrPartition,
+            Some(state) if state.leader == state.replicas[0] => return ErrorCode::None,
+            Some(state) if state.successor.is_none() => return ErrorCode::PreferredLeaderNotAvailable,
+            Some(_) if broker.io().now() >= deadline || broker.is_stopping() => return ErrorCode::RequestTimedOut,
+            Some(_) => {}
+        }
+        broker.io().sleep(HANDOVER_POLL_INTERVAL).await;
+    }
 }
 
 /// Returns all partitions that need an election of type `kind`, grouped by topic.

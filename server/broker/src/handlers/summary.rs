@@ -21,8 +21,8 @@ use crate::security::authorizer::{Operation, Resource};
 use crate::stats::node::slow_nodes;
 use crate::stats::ranking::Ranking;
 use crate::stats::summary::{
-    CachedTotals, Event, LagOrder, LaggingGroup, MAX_ROWS, NodeConditions, NodeUsage, PartitionCounts, Slowness,
-    SummaryRequest, TopicPage, TopicQuery, TopicRow, TopicUsage, Totals,
+    CachedTotals, Event, Handover, LagOrder, LaggingGroup, MAX_ROWS, NodeConditions, NodeUsage, PartitionCounts,
+    Slowness, SummaryRequest, TopicPage, TopicQuery, TopicRow, TopicUsage, Totals,
 };
 
 /// The longest request body that is parsed. It fits [`MAX_ROWS`] topic names, or one group id.
@@ -152,7 +152,31 @@ impl Summarizer<'_> {
             slow: slow.iter().map(|node| (node.id, Slowness::from(node))).collect(),
             drained: running().filter(|id| image.operations.is_drained(*id)).collect(),
             stopping: running().filter(|id| image.conditions.get(id) == Some(&BrokerCondition::Stopping)).collect(),
+            handovers: self.handovers(&image),
         }
+    }
+
+    fn handovers(&self, image: &MetadataImage) -> Vec<Handover> {
+        /// Each entry copies a topic name, so the list must stay short.
+        const MAX_HANDOVERS: usize = 100;
+        let cores = self.broker.config.shared.core_stats();
+        let peers = cores.iter().flat_map(|core| core.replication.peers());
+        let awaited = Vec::from_iter(peers.filter(|(_, peer)| peer.waiting_handovers.get() > 0).map(|(id, _)| id));
+        let per_leader = MAX_HANDOVERS.div_ceil(image.nominations.leaders().count().max(1));
+        let ids = image.nominations.leaders().flat_map(|leader| image.nominations.of(leader).take(per_leader));
+        ids.filter_map(|id| {
+            let topic = image.topics.get(&id.topic_id).filter(|topic| self.sees_topic(&topic.name))?;
+            let state = &topic.partitions[id.partition as usize];
+            let is_own = state.leader == self.broker.settings().node_id;
+            Some(Handover {
+                topic: topic.name.clone(),
+                partition: id.partition,
+                leader: state.leader,
+                successor: state.successor?,
+                waits_for: state.isr.iter().copied().filter(|member| is_own && awaited.contains(member)).collect(),
+            })
+        })
+        .collect()
     }
 
     async fn totals(&self) -> Totals {

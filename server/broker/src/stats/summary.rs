@@ -128,6 +128,25 @@ pub struct NodeConditions {
     pub drained: Vec<i32>,
     /// The brokers that are about to stop.
     pub stopping: Vec<i32>,
+    /// The first handovers of each leader, in the topics that the client may describe.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub handovers: Vec<Handover>,
+}
+
+/// A planned change of a partition's leader that has not completed.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Handover {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition's index.
+    pub partition: i32,
+    /// The broker that leads the partition.
+    pub leader: i32,
+    /// The broker that will lead the partition.
+    pub successor: i32,
+    /// The ISR members for which the leader's handovers wait. Only the leader knows them.
+    pub waits_for: Vec<i32>,
 }
 
 /// The state of a broker that the controller finds slow, or that an operator has taken out of its ISRs.

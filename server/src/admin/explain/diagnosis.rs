@@ -5,7 +5,7 @@ use super::facts::{Facts, NodeState};
 use super::finding::{Cause, Explanation, Finding, Severity};
 use super::nodes::Impact;
 use super::words::{capitalized, count_is, join};
-use super::{groups, mirrors, nodes, partitions, slow};
+use super::{groups, handovers, mirrors, nodes, partitions, slow};
 use crate::admin::groups::GroupKind;
 use crate::admin::units::count;
 
@@ -35,6 +35,7 @@ pub(in crate::admin) fn diagnose(facts: &Facts, subject: &Subject) -> Explanatio
             findings.extend(mirrors::diagnose(facts, subject));
         }
     }
+    findings.extend(handovers::diagnose(facts, subject));
     let has_notices = !findings.is_empty();
     let faults = || findings.iter().filter(|it| it.severity != Severity::Notice).map(|it| it.cause);
     let is_serving = faults().all(|cause| cause.is_of_clients() || cause.is_of_mirrors());

@@ -85,6 +85,7 @@ pub(crate) enum Cause {
     NodeDecommissioning,
     NodeDecommissioned,
     NodeDrained,
+    HandoverWaiting,
     MoveThrottled,
     Moving,
     TooFewReplicas,

@@ -18,6 +18,7 @@ pub(crate) mod facts;
 pub(crate) mod finding;
 pub(super) mod gather;
 mod groups;
+mod handovers;
 mod mirrors;
 mod nodes;
 mod partitions;

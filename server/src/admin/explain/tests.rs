@@ -92,6 +92,24 @@ fn the_state_of_a_node_combines_the_views_of_the_client_and_the_controller() {
     }
 }
 
+#[test]
+fn a_handover_names_the_node_for_which_it_waits() {
+    use corelog_broker::stats::summary::Handover;
+    for (waits_for, node, reason) in [
+        (vec![2], 2, "node 2 to copy the last records"),
+        (vec![], 0, "node 0 to flush its records and request the election"),
+    ] {
+        let mut facts = cluster(1);
+        let handover = Handover { topic: "orders".into(), partition: 0, leader: 0, successor: 1, waits_for };
+        facts.conditions.handovers = vec![Handover { topic: "other".into(), ..handover.clone() }, handover];
+        let explanation = of_partition(&facts);
+        assert_eq!((causes(&explanation), explanation.healthy), (vec![Cause::HandoverWaiting], true));
+        let summary = format!("The handover of orders-0 from node 0 to node 1 waits for {reason}.");
+        assert_eq!(explanation.findings[0].summary, summary);
+        assert_eq!(first_remedies(&explanation), [Command::Explain(Subject::Node(node))]);
+    }
+}
+
 /// Returns a cluster of two partitions with the given ISR, in which node 2 has a slow disk.
 fn with_slow_node(treatment: Treatment, isr: &[i32]) -> Facts {
     let mut facts = cluster(2);

@@ -80,12 +80,6 @@ impl<'a> View<'a> {
     }
 }
 
-/// Returns true if `broker` may take a leadership from a drained node: it is in the ISR, and is neither fenced nor
-/// drained. A degraded broker qualifies, because the drain would otherwise never end.
-pub(super) fn can_relieve(image: &MetadataImage, state: &PartitionState, broker: i32) -> bool {
-    state.isr.contains(&broker) && !image.is_fenced(broker) && !image.operations.is_drained(broker)
-}
-
 /// Returns the replicas that a partition has once its reassignment, if any, is complete.
 fn target_of(state: &PartitionState) -> Vec<i32> {
     state.replicas.iter().copied().filter(|replica| !state.removing.contains(replica)).collect()

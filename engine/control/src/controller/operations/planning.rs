@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine_metadata::metadata::configs::topic_configs::TopicConfig;
+use engine_metadata::metadata::handovers::Demotion;
 use engine_metadata::metadata::operations::{Goal, Work};
 use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
 use engine_metadata::metadata::{MetadataImage, is_internal};
@@ -14,7 +15,7 @@ use wire::protocol::{ApiError, ErrorCode};
 
 use super::api::{BalanceReport, MAX_LISTED_MOVES, NodeChange, NodeLoad, PartitionMove, Plan};
 use super::steps::Move;
-use super::{View, automatic, can_relieve, can_take_over, checks, target_of};
+use super::{View, automatic, can_take_over, checks, target_of};
 use crate::controller::balancer::{self, BrokerState, Options, Refusal, Skew, SkewKind};
 use crate::controller::placement::min_replication_factor;
 
@@ -66,7 +67,7 @@ pub(super) struct Leaderships {
 impl Leaderships {
     pub(super) fn add(&mut self, image: &MetadataImage, id: PartitionId, state: &PartitionState) {
         let others = || state.replicas.iter().filter(|it| **it != state.leader && !image.operations.is_drained(**it));
-        if others().any(|other| can_relieve(image, state, *other)) {
+        if others().any(|other| image.can_relieve(state, Demotion::Drained, *other)) {
             self.movable += 1;
         } else if others().next().is_some() {
             self.blocked = (self.blocked.0 + 1, self.blocked.1.or(Some(id)));
@@ -215,7 +216,7 @@ impl View<'_> {
             let others = others.filter(|it| !self.image.operations.is_drained(*it));
             let rank = |it: &i32| {
                 (
-                    !can_relieve(self.image, state, *it),
+                    !self.image.can_relieve(state, Demotion::Drained, *it),
                     !can_take_over(self.image, state, *it),
                     *it != state.replicas[0],
                     leaders.get(it).copied().unwrap_or(0),

@@ -19,6 +19,7 @@ use super::planning::{Leaderships, vote_candidates, vote_successor};
 use super::status::{Note, Notes};
 use super::steps::{Move, Step};
 use super::{MAX_MOVES, View, automatic, can_take_over, target_of};
+use crate::controller::handovers::MAX_NOMINATIONS_PER_LEADER;
 
 /// How long an operation waits for a node that is down before it plans without the node.
 pub(crate) const TARGET_TIMEOUT: Duration = Duration::from_secs(30);
@@ -148,7 +149,10 @@ impl Runner {
             })
             .await;
         }
-        steps.extend(nodes.values().any(|led| led.movable > 0).then_some(Step::MoveLeaders));
+        let can_nominate = |(id, led): (&i32, &Leaderships)| {
+            image.nominations.count(*id) < MAX_NOMINATIONS_PER_LEADER.min(led.movable as usize)
+        };
+        steps.extend(nodes.iter().any(can_nominate).then_some(Step::MoveLeaders));
         for operation in image.operations.running() {
             let Goal::Drain { node } = operation.definition.goal else { continue };
             let mut reason = None;
@@ -201,6 +205,10 @@ impl Run {
             return Some(end(view, operation, OperationState::Cancelled, Some(outcome)));
         }
         if image.operations.moves.is_empty() && self.queue.is_empty() {
+            if let Some(leader) = image.nominations.leaders().next() {
+                *reason = Some(format!("Node {leader} is handing over its leaderships."));
+                return None;
+            }
             match self.unfinished(view, goal).await {
                 None => return finish(view, operation, unusable, reason),
                 Some(waiting) => (*reason, self.needs_plan) = (waiting, true),

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use engine_metadata::metadata::brokers::Voter;
 use engine_metadata::metadata::degraded::BrokerCondition;
+use engine_metadata::metadata::handovers::Demotion;
 use engine_metadata::metadata::operations::can_revert;
 use engine_metadata::metadata::operations::{
     ActiveMove, Definition, Goal, NodeMode, Operation, OperationState, Progress, Work,
@@ -18,16 +19,15 @@ use engine_metadata::metadata::operations::{
 use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
 use engine_metadata::metadata::{MetadataImage, MetadataRecord};
 use engine_runtime::ids::PartitionId;
+use engine_runtime::stats::ForcedElectionReason;
 use wire::protocol::ApiError;
 
 use super::checks::{self, invalid};
-use super::{MAX_MOVES, can_relieve, can_take_over, target_of};
+use super::{MAX_MOVES, can_take_over, target_of};
 use crate::controller::brokers::{PARTITIONS_PER_COST, change_partitions};
+use crate::controller::handovers::NominationLimit;
 use crate::controller::partition_change::{PartitionChange, has_pending_removal};
 use crate::controller::{Context, voters};
-
-/// The maximum number of leaderships that one step takes from drained nodes.
-const MAX_LEADER_CHANGES: usize = 1_000;
 
 /// A planned change of one partition's replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -246,7 +246,7 @@ fn settle(context: &mut Context<'_>, id: PartitionId, it: &ActiveMove, done: &mu
         return false;
     }
     if can_take_over(image, state, state.replicas[0]) {
-        push_state(context, id, change_of(image, id, state).with_leader(state.replicas[0]).build());
+        push_state(context, id, change_of(image, id, state).hand_over_to(state.replicas[0]).build());
     }
     push_move(context, id, None);
     *done = Work { moves: done.moves + 1, bytes: done.bytes.saturating_add(it.bytes) };
@@ -262,6 +262,16 @@ fn undo(context: &mut Context<'_>, id: PartitionId, it: &ActiveMove) -> bool {
         push_move(context, id, None);
     }
     is_safe
+}
+
+/// Reverts the move of a partition if a rebalance has started it and that is safe. Returns whether it was reverted.
+pub(in crate::controller) fn revert_balancing_move(context: &mut Context<'_>, id: PartitionId) -> bool {
+    let operations = &context.image.operations;
+    let Some(it) = operations.moves.get(&(id.topic_id, id.partition)) else { return false };
+    let state = state_of_move(context.image, id);
+    operations.running_with(&Goal::Rebalance).is_some()
+        && state.removing.contains(&state.leader)
+        && undo(context, id, it)
 }
 
 enum Begun {
@@ -292,7 +302,7 @@ fn begin(context: &mut Context<'_>, planned: &Move) -> Option<Begun> {
     let mut change = change_of(image, id, before).reassigned_to(&planned.to).keeping_min_isr();
     // Otherwise the leadership moves once, when the new replicas are in sync.
     if planned.added().next().is_none() && can_take_over(image, before, planned.to[0]) {
-        change = change.with_leader(planned.to[0]);
+        change = change.hand_over_to(planned.to[0]);
     }
     let after = change.build();
     let is_copying = after.as_ref().unwrap_or(before).is_being_reassigned();
@@ -303,40 +313,65 @@ fn begin(context: &mut Context<'_>, planned: &Move) -> Option<Begun> {
     Some(if is_copying { Begun::Copying } else { Begun::Complete })
 }
 
-/// Gives each partition that a demoted node leads to the in-sync replica with the fewest leaderships. A drained node
-/// hands over to a degraded one if it must.
-///
-/// The brokers in `cut_off` hand over too. They may have removed their healthy followers, so their successor can also
-/// come from the ELR (replication R27).
-pub(in crate::controller) async fn move_leaders(context: &mut Context<'_>, cut_off: &BTreeSet<i32>) {
-    let (image, mut leaders) = (context.image, BTreeMap::<i32, usize>::new());
-    for topic in image.topics.values() {
-        context.yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
-        topic.partitions.iter().for_each(|state| *leaders.entry(state.leader).or_default() += 1);
-    }
-    let mut left = MAX_LEADER_CHANGES;
-    let changes = change_partitions(context, image, image.topics.values(), |_, state, change| {
-        let is_cut_off = cut_off.contains(&state.leader);
-        if !image.is_demoted(state.leader) && !is_cut_off {
-            return None;
+/// Spreads leaderships over the brokers. Holds the number of partitions that each broker leads or is about to lead.
+pub(in crate::controller) struct Successors(BTreeMap<i32, usize>);
+
+impl Successors {
+    pub(in crate::controller) async fn count(context: &Context<'_>) -> Successors {
+        let mut leaders = BTreeMap::new();
+        for topic in context.image.topics.values() {
+            context.yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
+            topic.partitions.iter().for_each(|it| *leaders.entry(it.successor.unwrap_or(it.leader)).or_default() += 1);
         }
-        let others = || state.replicas.iter().copied().filter(|replica| !cut_off.contains(replica));
-        let is_candidate = |replica: &i32| match image.operations.is_drained(state.leader) {
-            true => can_relieve(image, state, *replica),
-            false => can_take_over(image, state, *replica),
-        };
+        Successors(leaders)
+    }
+
+    /// Chooses the ISR member that relieves a leader with `demotion`, among those that pass `is_allowed`.
+    pub(in crate::controller) fn choose(
+        &mut self,
+        image: &MetadataImage,
+        state: &PartitionState,
+        demotion: Demotion,
+        is_allowed: impl Fn(i32) -> bool,
+    ) -> Option<i32> {
+        let is_candidate = |replica: &i32| is_allowed(*replica) && image.can_relieve(state, demotion, *replica);
         // The periodic election of preferred leaders would move any other choice again.
-        let rank = |it: &i32| (image.is_demoted(*it), *it != state.replicas[0], leaders.get(it).copied().unwrap_or(0));
-        let from_isr = others().filter(is_candidate).min_by_key(rank);
-        let may_use_elr = is_cut_off && !image.is_fenced(state.leader) && !has_pending_removal(image, state);
-        let is_eligible = |it: &i32| state.elr.contains(it) && !image.is_fenced(*it) && !image.is_demoted(*it);
-        let successor = from_isr.or_else(|| others().find(is_eligible).filter(|_| may_use_elr))?;
-        left = left.checked_sub(1)?;
-        *leaders.entry(successor).or_default() += 1;
-        Some(if from_isr.is_some() { change() } else { change().with_isr(vec![successor]) }.with_leader(successor))
+        let rank = |it: &i32| (image.demotion(*it), *it != state.replicas[0], self.0.get(it).copied().unwrap_or(0));
+        let successor = state.replicas.iter().copied().filter(is_candidate).min_by_key(rank)?;
+        *self.0.entry(successor).or_default() += 1;
+        Some(successor)
+    }
+}
+
+/// Starts a handover for the partitions that a demoted node leads, to the in-sync replica with the fewest leaderships.
+///
+/// The brokers in `cut_off` cannot complete a handover, so their elections are forced. They may have removed their
+/// healthy followers, so their successor can also come from the ELR (replication R27).
+pub(in crate::controller) async fn move_leaders(context: &mut Context<'_>, cut_off: &BTreeSet<i32>) {
+    let image = context.image;
+    let mut successors = Successors::count(context).await;
+    let mut limit = NominationLimit::default();
+    let is_connected = |broker: i32| !cut_off.contains(&broker);
+    let changes = change_partitions(context, image, image.topics.values(), |_, state, change| {
+        let demotion = image.demotion(state.leader);
+        if is_connected(state.leader) {
+            let is_due = demotion > Demotion::None && state.successor.is_none() && image.is_handover_due(state);
+            if !is_due || !limit.admit(image, state.leader) {
+                return None;
+            }
+            return Some(change().hand_over_to(successors.choose(image, state, demotion, is_connected)?));
+        }
+        if let Some(member) = successors.choose(image, state, demotion.max(Demotion::Degraded), is_connected) {
+            return Some(change().with_leader(member));
+        }
+        let may_use_elr = !image.is_fenced(state.leader) && !has_pending_removal(image, state);
+        let is_eligible =
+            |it: &i32| may_use_elr && is_connected(*it) && !image.is_fenced(*it) && !image.is_demoted(*it);
+        let member = state.elr.iter().copied().find(is_eligible)?;
+        Some(change().with_isr(vec![member]).with_leader(member))
     });
     let changes = changes.await;
-    context.records.extend(changes);
+    context.add_elections(changes, ForcedElectionReason::CutOff, |before| !is_connected(before.leader));
 }
 
 async fn end(

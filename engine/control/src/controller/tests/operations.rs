@@ -1,5 +1,7 @@
 //! Drains, decommissions, rebalances and changes of the replica count, from the request to the last step.
 
+mod handovers;
+
 use std::rc::Rc;
 use std::time::Duration;
 

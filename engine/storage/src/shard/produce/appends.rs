@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::rc::Rc;
 
+use engine_replication::replication::WriteMode;
 use engine_runtime::io::{BYTES_PER_COST, Class, YieldBudget};
 use engine_runtime::memory::Permit;
 use futures_lite::future::or;
@@ -16,6 +17,7 @@ use super::parking;
 use crate::log::PartitionId;
 use crate::log::journal::commit_group::EntryKind;
 use crate::shard::Shard;
+use crate::shard::context::ShutdownStep;
 use crate::shard::exchange::ProduceBatch;
 use crate::shard::message::Produced;
 use crate::shard::partition::{AppendOutcome, CommitTarget, Partition};
@@ -42,7 +44,7 @@ impl Shard {
                     .send_result(batch.reply_to, result.unwrap_or(Produced::rejected(ErrorCode::NotLeaderOrFollower)));
             }
         };
-        if self.parked.must_park(&batch.part) {
+        if self.parked.must_park(batch) {
             return match self.parked.park(batch, checked, permit) {
                 Ok(true) => self.context.io.spawn(Class::Foreground, self.clone().run_parked(id)),
                 Ok(false) => {}
@@ -79,8 +81,8 @@ impl Shard {
         let expire = async {
             loop {
                 io.sleep(parking::CHECK_INTERVAL).await;
-                for parked in self.parked.take_expired(id, io.now()) {
-                    self.reject_retriable(&parked.batch, ErrorCode::RequestTimedOut);
+                for (parked, error) in self.parked.take_expired(id, io.now()) {
+                    self.reject_retriable(&parked.batch, error);
                 }
                 // The leader's lag detection decides whether a stall moves the leadership.
                 for parked in self.parked.take_excess(id) {
@@ -143,21 +145,32 @@ impl Shard {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
         // Under another leader, the batch's transaction may have ended and the next one begun.
-        if parked_in.is_some_and(|epoch| epoch != partition.leader_epoch()) {
+        if parked_in.is_some_and(|epoch| !partition.leads_since(epoch)) {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
+        let shutdown_step = self.context.shutdown_step.get();
+        let acks = match partition.write_mode(acks) {
+            _ if shutdown_step == ShutdownStep::ProducersStopped => return Err(ErrorCode::NotLeaderOrFollower),
+            // The handover began while the batch waited for capacity. The producer's retry will be parked.
+            WriteMode::Paused => return Err(ErrorCode::NotLeaderOrFollower),
+            WriteMode::CommitFirst => -1,
+            WriteMode::Normal => acks,
+        };
         if planted!(ParkedBatchSkipsChecks) && parked_in.is_some() {
             partition.append_internal(&self.context.journal, &validated.batch);
             self.exchange.send_result(reply_to, Produced::rejected(ErrorCode::None));
             return Ok(());
         }
-        if acks == -1 && !partition.has_enough_replicas() {
+        if (acks == -1 || shutdown_step == ShutdownStep::Announced) && !partition.has_enough_replicas() {
             return Err(ErrorCode::NotEnoughReplicas);
         }
         let size = validated.batch.len();
         self.journal_bypass.route(&partition.log, &mut partition.log.borrow_mut(), size);
         let outcome = partition.append(&self.context.journal, validated, part.guard, batch.expected_end.as_deref());
-        if matches!(outcome, AppendOutcome::Appended(..)) {
+        if let AppendOutcome::Appended(end, result) = &outcome {
+            if let Some(replicated) = partition.replicated.as_mut().filter(|_| acks == 1) {
+                replicated.acknowledged.add(result.base_offset..*end, partition.log.borrow().committed_end());
+            }
             partition.data_dir().consume_quota(size);
             partition.traffic.add(self.context.io.coarse_now(), size);
             self.records_appended(partition);

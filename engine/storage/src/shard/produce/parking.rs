@@ -1,5 +1,5 @@
-//! Parking: a validated batch that waits for its own log or data directory leaves the produce queue or the slow path,
-//! so that the batches of other partitions can pass it.
+//! Parking: a validated batch that waits for its own log, its data directory or a handover leaves the produce queue or
+//! the slow path, so that the batches of other partitions can pass it.
 //!
 //! A partition with parked batches has a task of its own, which appends them. Parking reserves nothing in the log: the
 //! role, the producer's epoch and sequence, its transaction and `read.only` are checked at the append. A transaction
@@ -10,9 +10,12 @@
 //! request memory slows its producers down without an error. So does every log, unless the journal proves that the
 //! disk works. A batch with `acks=0` is always kept, because its producer would not send it again.
 //!
+//! During a handover, a batch waits for at most half of the time that its request had left. Responses keep the order of
+//! the requests, and a client that timed out would also send the stored batches of its other requests again.
+//!
 //! Invariants:
 //! - While a partition has parked batches, its later batches are parked behind them.
-//! - A batch is appended only in the leader epoch in which it was parked.
+//! - A batch is appended only if no other broker has led since it was parked.
 //! - A parked batch outlasts its deadline by at most [`CHECK_INTERVAL`].
 
 use std::cell::RefCell;
@@ -20,7 +23,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_replication::replication::WriteMode;
 use engine_runtime::io::Instant;
+use engine_runtime::io::local::Notify;
 use engine_runtime::limits::DIRECT_QUEUE_STALL_TIME;
 use engine_runtime::memory::{Class, Permit, Reservation};
 use futures_lite::future::or;
@@ -32,11 +37,16 @@ use crate::log::partition::direct::QueueLevel;
 use crate::shard::context::ShardContext;
 use crate::shard::exchange::ProduceBatch;
 use crate::shard::message::ProducePart;
+use crate::shard::partition::Partition;
 use crate::shard::storage::LogStore;
 use crate::shard::storage::disk_errors::DiskHealth;
 
 /// How often parked batches are checked for their deadlines, a stall of their log and a change of its role.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The age of a handover's pause from which batches are rejected at once. The requests behind a parked one wait in the
+/// socket, so their waits would otherwise add up to any client's timeout. That of librdkafka is a minute.
+const MAX_PARKING_PAUSE: Duration = Duration::from_secs(20);
 
 /// The time of a journal write from which the whole disk counts as slow, so that a stalled log harms no other.
 const SLOW_JOURNAL_TIME: Duration = Duration::from_millis(100);
@@ -46,6 +56,7 @@ pub(super) struct ParkedBatch {
     pub(super) batch: ProduceBatch,
     pub(super) checked: Checked,
     pub(super) leader_epoch: i32,
+    parked_at: Instant,
     /// The permit of an oversized batch, which also covers its recompressed form.
     _permit: Option<Permit>,
     /// The memory of the recompressed form of any other batch.
@@ -55,6 +66,21 @@ pub(super) struct ParkedBatch {
 impl ParkedBatch {
     fn bytes(&self) -> usize {
         self.batch.part.records.len() + self.memory.bytes()
+    }
+
+    fn is_paused(&self, partition: &Partition) -> bool {
+        partition.write_mode(self.batch.acks) == WriteMode::Paused
+    }
+
+    /// Returns the error of a batch that has waited too long. That of a handover does not count as a fault of the disk.
+    fn expiry(&self, partition: &Partition, now: Instant) -> Option<ErrorCode> {
+        if self.is_paused(partition)
+            && let Some(paused_since) = partition.replicated.as_ref().and_then(|it| it.paused_since)
+            && (now.since(self.parked_at) >= self.batch.deadline.since(now) || now >= paused_since + MAX_PARKING_PAUSE)
+        {
+            return Some(ErrorCode::NotLeaderOrFollower);
+        }
+        (self.batch.deadline <= now).then_some(ErrorCode::RequestTimedOut)
     }
 }
 
@@ -77,13 +103,15 @@ impl ParkedBatches {
         }
     }
 
-    /// Returns true if `part` has to wait for something that other partitions do not need.
+    /// Returns true if `batch` has to wait for something that other partitions do not need.
     #[inline]
-    pub(super) fn must_park(&self, part: &ProducePart) -> bool {
+    pub(super) fn must_park(&self, batch: &ProduceBatch) -> bool {
+        let part = &batch.part;
         let partitions = self.context.partitions.borrow();
         let Some(partition) = partitions.get(&part.id) else { return false };
         self.store.tails.queue_level(&partition.log.borrow()) >= QueueLevel::Full
             || self.store.data_dirs.len() > 1 && !partition.data_dir().has_quota(part.records.len())
+            || partition.write_mode(batch.acks) == WriteMode::Paused
             || self.queues.borrow().contains_key(&part.id)
     }
 
@@ -110,7 +138,8 @@ impl ParkedBatches {
         let mut queues = self.queues.borrow_mut();
         let is_first = !queues.contains_key(&batch.part.id);
         let queue = queues.entry(batch.part.id).or_default();
-        queue.push_back(ParkedBatch { batch, checked, leader_epoch, _permit: permit, memory });
+        let parked_at = self.context.io.coarse_now();
+        queue.push_back(ParkedBatch { batch, checked, leader_epoch, parked_at, _permit: permit, memory });
         Ok(is_first)
     }
 
@@ -130,50 +159,60 @@ impl ParkedBatches {
     /// A retriable error, at the batch's deadline or when the partition stops accepting the batch.
     pub(super) async fn wait_for_log(&self, parked: &ParkedBatch) -> Result<(), ErrorCode> {
         loop {
-            let seen = self.store.drained.generation();
-            if self.check_level(parked)? < QueueLevel::Full {
-                return Ok(());
-            }
-            or(self.store.drained.notified_since(seen), self.context.io.sleep(CHECK_INTERVAL)).await;
+            let Some(event) = self.awaited_event(parked)? else { return Ok(()) };
+            or(event.notified_since(event.generation()), self.context.io.sleep(CHECK_INTERVAL)).await;
         }
     }
 
-    fn check_level(&self, parked: &ParkedBatch) -> Result<QueueLevel, ErrorCode> {
+    /// Returns the event that may unblock `parked`, or `None` if the batch can be appended.
+    fn awaited_event(&self, parked: &ParkedBatch) -> Result<Option<&Notify>, ErrorCode> {
         let partitions = self.context.partitions.borrow();
         let partition = partitions.get(&parked.batch.part.id);
-        let partition = partition.filter(|partition| partition.epoch_if_leader() == Some(parked.leader_epoch));
+        let partition = partition.filter(|partition| partition.leads_since(parked.leader_epoch));
         let partition = partition.ok_or(ErrorCode::NotLeaderOrFollower)?;
         partition.batch_rules()?;
         if !self.health.accepts_appends() {
             return Err(ErrorCode::KafkaStorageError);
         }
-        if parked.batch.deadline <= self.context.io.coarse_now() {
-            return Err(ErrorCode::RequestTimedOut);
+        if let Some(error) = parked.expiry(partition, self.context.io.coarse_now()) {
+            return Err(error);
         }
-        Ok(self.store.tails.queue_level(&partition.log.borrow()))
+        if parked.is_paused(partition) {
+            return Ok(Some(&self.context.pause_ended));
+        }
+        Ok((self.store.tails.queue_level(&partition.log.borrow()) >= QueueLevel::Full).then_some(&self.store.drained))
     }
 
-    /// Removes and returns the partition's batches whose deadline has passed.
-    pub(super) fn take_expired(&self, id: PartitionId, now: Instant) -> VecDeque<ParkedBatch> {
-        let is_expired = |parked: &ParkedBatch| parked.batch.deadline <= now;
+    /// Removes and returns the partition's batches that have waited too long, each with its error.
+    pub(super) fn take_expired(&self, id: PartitionId, now: Instant) -> Vec<(ParkedBatch, ErrorCode)> {
+        let partitions = self.context.partitions.borrow();
         let mut queues = self.queues.borrow_mut();
-        let Some(queue) = queues.get_mut(&id).filter(|queue| queue.iter().any(is_expired)) else {
-            return VecDeque::new();
-        };
-        let (expired, remaining) = std::mem::take(queue).into_iter().partition(is_expired);
-        *queue = remaining;
+        let mut expired = Vec::new();
+        if let Some((partition, queue)) = partitions.get(&id).zip(queues.get_mut(&id))
+            && queue.iter().any(|parked| parked.expiry(partition, now).is_some())
+        {
+            for parked in std::mem::take(queue) {
+                match parked.expiry(partition, now) {
+                    Some(error) => expired.push((parked, error)),
+                    None => queue.push_back(parked),
+                }
+            }
+        }
         expired
     }
 
-    /// If only the partition's log is stalled, removes and returns its newest batches beyond a tenth of a core's
-    /// memory for requests. The shard's own memory is no measure, because a network core has much less.
+    /// If only the partition's log is stalled, or its handover is slow, removes and returns its newest batches beyond a
+    /// tenth of a core's memory for requests. The shard's own memory is no measure, because a network core has much less.
     pub(super) fn take_excess(&self, id: PartitionId) -> VecDeque<ParkedBatch> {
         let partitions = self.context.partitions.borrow();
-        let level = partitions.get(&id).map(|partition| self.store.tails.queue_level(&partition.log.borrow()));
         let mut queues = self.queues.borrow_mut();
-        let Some(queue) = queues.get_mut(&id).filter(|_| level == Some(QueueLevel::Stalled)) else {
+        let Some((partition, queue)) = partitions.get(&id).zip(queues.get_mut(&id)) else { return VecDeque::new() };
+        let is_slow_handover = queue.front().is_some_and(|oldest| {
+            oldest.is_paused(partition) && self.context.io.now().since(oldest.parked_at) >= DIRECT_QUEUE_STALL_TIME
+        });
+        if !is_slow_handover && self.store.tails.queue_level(&partition.log.borrow()) != QueueLevel::Stalled {
             return VecDeque::new();
-        };
+        }
         let max_bytes = self.context.memory_budget.limit(Class::Requests) / 10;
         let mut bytes = 0;
         let first_excess = queue.iter().position(|parked| {
@@ -182,7 +221,7 @@ impl ParkedBatches {
         });
         // A write that is this recent began during the stall.
         let is_alone = || self.context.journal.has_proven_fast(SLOW_JOURNAL_TIME, DIRECT_QUEUE_STALL_TIME / 4);
-        let Some(at) = first_excess.filter(|_| is_alone()) else { return VecDeque::new() };
+        let Some(at) = first_excess.filter(|_| is_slow_handover || is_alone()) else { return VecDeque::new() };
         let (mut kept, excess) = queue.split_off(at).into_iter().partition(|parked| parked.batch.acks == 0);
         queue.append(&mut kept);
         excess

@@ -15,11 +15,13 @@ pub(in crate::shard) struct FollowerLink {
     /// The number of offsets by which the follower trails in this partition. The connection's lag metric is the sum of
     /// these values over its partitions.
     lag: Cell<i64>,
+    /// True while a handover waits for the follower. The connection counts these partitions too.
+    is_awaited: Cell<bool>,
 }
 
 impl FollowerLink {
     pub(in crate::shard) fn new(link: Rc<Link>, throttles: Throttles) -> FollowerLink {
-        FollowerLink { link, throttles, backlog: Cell::default(), lag: Cell::new(0) }
+        FollowerLink { link, throttles, backlog: Cell::default(), lag: Cell::new(0), is_awaited: Cell::new(false) }
     }
 
     /// Returns the throttles that apply to a send that starts at `offset`.
@@ -44,11 +46,18 @@ impl FollowerLink {
     pub(in crate::shard) fn set_lag(&self, lag: i64) {
         self.link.stats.lag.add(lag - self.lag.replace(lag));
     }
+
+    pub(in crate::shard) fn set_awaited(&self, is_awaited: bool) {
+        if self.is_awaited.replace(is_awaited) != is_awaited {
+            self.link.stats.waiting_handovers.add(if is_awaited { 1 } else { -1 });
+        }
+    }
 }
 
 impl Drop for FollowerLink {
     fn drop(&mut self) {
         self.set_lag(0);
+        self.set_awaited(false);
     }
 }
 

@@ -1,13 +1,11 @@
 //! A leader's periodic check (tick) of its partitions, and the ISR changes that result from it.
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use engine_metadata::metadata::partitions::IsrChange;
 use engine_replication::replication::ReplicationTimeouts;
 use engine_runtime::io::YieldBudget;
-use engine_runtime::io::local::Notify;
 use engine_runtime::stats::health::NEGLIGIBLE_DELAY;
 use wire::protocol::ErrorCode;
 
@@ -27,9 +25,6 @@ pub(super) struct IsrMonitor {
     timeouts: ReplicationTimeouts,
     lease: Rc<LeaseState>,
     replicas: Rc<LocalReplicas>,
-    /// ISR changes waiting to be sent to the controller.
-    changes: RefCell<BTreeMap<PartitionId, IsrChange>>,
-    changes_notify: Notify,
 }
 
 impl IsrMonitor {
@@ -46,8 +41,6 @@ impl IsrMonitor {
             timeouts: config.timeouts,
             lease: lease.clone(),
             replicas: replicas.clone(),
-            changes: RefCell::default(),
-            changes_notify: Notify::default(),
         }
     }
 
@@ -83,9 +76,19 @@ impl IsrMonitor {
             self.context.io.stats().replication.isolated_checks.add(is_isolated.into());
             delaying.extend(replicated.replica().delaying_brokers(now));
             replicated.update_backlogs(now);
-            if let Some(change) = replicated.replica_mut().isr_change(now, log, self.timeouts) {
+            let had_handover = replicated.replica().has_handover();
+            let change = replicated.replica_mut().isr_change(now, log, self.timeouts);
+            if !had_handover && replicated.replica().has_handover() {
+                tracing::warn!(
+                    partition = %self.context.partition_name(id),
+                    "this broker's disk is slow; transferring partition leadership to another replica"
+                );
+            }
+            if let Some(change) = change {
                 // A hung disk is logged once, and not for each of its partitions.
-                if let Some(successor) = change.successor().filter(|_| !replicated.replica().is_disk_hung()) {
+                if let Some(successor) =
+                    change.successor().filter(|_| !had_handover && !replicated.replica().is_disk_hung())
+                {
                     let reason = match is_isolated {
                         true => "this broker cannot reach enough followers",
                         false => "this broker's disk is full, failing or slow",
@@ -96,12 +99,12 @@ impl IsrMonitor {
                         "{reason}; transferring partition leadership to another replica"
                     );
                 }
-                self.changes.borrow_mut().insert(id, change);
-                self.changes_notify.notify();
+                self.replicas.queue_isr_change(id, change);
             }
             for follower in replicated.followers() {
                 follower.link.schedule_send(id);
                 follower.set_lag(replicated.replica().lag_of(follower.link.broker, log));
+                follower.set_awaited(replicated.replica().handover_awaits(follower.link.broker));
             }
             replicated.replica().is_leader() && !replicated.is_active_leader()
         });
@@ -113,11 +116,6 @@ impl IsrMonitor {
             partition.reject_uncommitted(ErrorCode::NotLeaderOrFollower);
             self.coordinators.reject_uncommitted(id, ErrorCode::NotCoordinator);
         }
-    }
-
-    pub(super) async fn next_changes(&self) -> Vec<(PartitionId, IsrChange)> {
-        let all = || Some(self.changes.take()).filter(|changes| !changes.is_empty());
-        self.changes_notify.wait_until(all).await.into_iter().collect()
     }
 
     pub(super) fn on_response(&self, id: PartitionId, change: &IsrChange, result: Result<(), ErrorCode>) {

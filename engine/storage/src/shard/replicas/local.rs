@@ -3,19 +3,21 @@
 //! Invariant: every change to a replica or its log is followed by [`LocalReplicas::propagate`] before the next await.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_metadata::metadata::partitions::IsrChange;
 use engine_replication::replication::LogView;
 use engine_runtime::io::local::Notify;
+use engine_runtime::io::{Instant, YieldBudget};
 use wire::protocol::ErrorCode;
 
 use super::config::{ReplicationConfig, TICK};
 use super::dependencies::Dependencies;
 use super::link_table::LinkTable;
 use crate::log::PartitionId;
-use crate::shard::context::ShardContext;
+use crate::shard::context::{ShardContext, ShutdownStep};
 use crate::shard::coordinator::Coordinators;
 use crate::shard::partition::Partition;
 use crate::shard::replica_state::{Replicated, view};
@@ -38,6 +40,9 @@ pub(super) struct LocalReplicas {
     /// for lagging followers, needed ISR changes and lost contact with the cluster.
     needs_tick: RefCell<BTreeSet<PartitionId>>,
     tick_notify: Notify,
+    /// ISR changes waiting to be sent to the controller.
+    isr_changes: RefCell<BTreeMap<PartitionId, IsrChange>>,
+    isr_changes_notify: Notify,
 }
 
 impl LocalReplicas {
@@ -57,6 +62,8 @@ impl LocalReplicas {
             links: links.clone(),
             needs_tick: RefCell::default(),
             tick_notify: Notify::default(),
+            isr_changes: RefCell::default(),
+            isr_changes_notify: Notify::default(),
         }
     }
 
@@ -93,7 +100,7 @@ impl LocalReplicas {
 
     /// Acts on a change to a partition's replication state:
     /// - On a follower, acknowledges the replicated records to the leader.
-    /// - Starts or ends leadership of the partition.
+    /// - Starts or ends leadership of the partition, and advances a handover.
     /// - Advances the high watermark.
     /// - Completes or fails waiting requests, and marks the watchers.
     pub(super) fn propagate(&self, partition: &mut Partition) {
@@ -108,23 +115,24 @@ impl LocalReplicas {
             let slot = self.context.image().partition(id.topic_id, id.partition).and_then(|state| state.slot(former));
             self.links.fence(former, slot, id, response);
         }
+        if replicated.replica().has_handover()
+            && let Some(change) = replicated.advance_handover(self.context.io.now(), &log, self.config.timeouts)
+        {
+            if change.successor().is_some() {
+                replicated.acknowledged.on_handed_over();
+            }
+            self.queue_isr_change(id, change);
+        }
+        if replicated.update_pause(&self.context.io) {
+            self.context.pause_ended.notify();
+        }
         if replicated.replica().needs_tick(view(&log)) {
             self.schedule_tick(id);
         }
         let committed_before = log.committed_end();
         drop(log);
         if partition.epoch_if_leader() != leader_epoch {
-            partition.resign();
-            self.context.transaction_ends.on_leader_change();
-            self.coordinators.close(id);
-            self.shares.close(id);
-            self.stats.count_removed(id);
-            self.sampler.request(partition);
-            self.store.log_start_advanced.notify();
-            if let Some(epoch) = leader_epoch {
-                self.context.io.stats().replication.leader_changes.add(1);
-                partition.become_leader(epoch);
-            }
+            self.change_epoch(id, partition, leader_epoch);
         }
         partition.log.borrow_mut().set_committed(committed);
         if partition.committed_end() > committed_before {
@@ -141,6 +149,90 @@ impl LocalReplicas {
             partition.reject_uncommitted(ErrorCode::NotEnoughReplicasAfterAppend);
             self.coordinators.reject_uncommitted(id, ErrorCode::CoordinatorNotAvailable);
         }
+    }
+
+    /// Makes the partition the leader of `leader_epoch`, or a follower for `None`.
+    ///
+    /// A leader that stays the leader keeps its waiting batches, because its log has not been truncated (handover H9).
+    /// It keeps the other state of its clients only if it has skipped no epoch. Another leader could otherwise have
+    /// settled the records that a share group has locked here. Coordinators always reload, because they abandon a
+    /// partly appended step when the epoch changes.
+    fn change_epoch(&self, id: PartitionId, partition: &mut Partition, leader_epoch: Option<i32>) {
+        if planted!(NewEpochFailsWaiters) {
+            partition.resign();
+        }
+        if leader_epoch.is_none() {
+            partition.resign();
+        }
+        self.coordinators.close(id);
+        if !leader_epoch.is_some_and(|epoch| partition.continues_in(epoch)) {
+            self.context.transaction_ends.on_leader_change();
+            self.shares.close(id);
+            self.stats.count_removed(id);
+            self.context.io.stats().replication.leader_changes.add(leader_epoch.is_some().into());
+        }
+        self.sampler.request(partition);
+        self.store.log_start_advanced.notify();
+        if let Some(epoch) = leader_epoch {
+            partition.become_leader(epoch);
+        }
+    }
+
+    pub(super) fn queue_isr_change(&self, id: PartitionId, change: IsrChange) {
+        self.isr_changes.borrow_mut().insert(id, change);
+        self.isr_changes_notify.notify();
+    }
+
+    pub(super) async fn next_isr_changes(&self) -> Vec<(PartitionId, IsrChange)> {
+        let all = || Some(self.isr_changes.take()).filter(|changes| !changes.is_empty());
+        self.isr_changes_notify.wait_until(all).await.into_iter().collect()
+    }
+
+    pub(super) fn announce_shutdown(&self) {
+        self.context.shutdown_step.set(ShutdownStep::Announced);
+    }
+
+    /// Implements [`super::Replication::stop_producers`].
+    pub(super) async fn stop_producers(&self, max_stall: Duration, deadline: Instant) -> i64 {
+        let io = &self.context.io;
+        self.context.shutdown_step.set(ShutdownStep::ProducersStopped);
+        let ids: Vec<_> = self.context.partitions.borrow().keys().copied().collect();
+        let yield_budget = YieldBudget::new(io);
+        let mut targets = Vec::new();
+        for id in ids {
+            yield_budget.spend(1).await;
+            let partitions = self.context.partitions.borrow();
+            targets.extend(partitions.get(&id).map(|partition| (id, partition.log.borrow().log_end_offset())));
+        }
+        let mut at_risk = 0;
+        let mut progressed_at = io.now();
+        for (id, target) in targets {
+            yield_budget.spend(1).await;
+            let mut previous_end = i64::MAX;
+            while let Some((end, records)) = self.replication_progress(id) {
+                if end > std::mem::replace(&mut previous_end, end) {
+                    progressed_at = io.now();
+                }
+                if end >= target || io.now() >= deadline.min(progressed_at + max_stall) {
+                    at_risk += records;
+                    break;
+                }
+                io.sleep(TICK).await;
+            }
+        }
+        at_risk
+    }
+
+    /// Returns the offset that a leader's running replicas have flushed, or `i64::MAX` on a follower. Also returns the
+    /// number of acknowledged records that an electable replica may miss. A follower has such records if it has not
+    /// truncated since a forced election.
+    fn replication_progress(&self, id: PartitionId) -> Option<(i64, i64)> {
+        let partitions = self.context.partitions.borrow();
+        let partition = partitions.get(&id)?;
+        let replicated = partition.replicated.as_ref()?;
+        let ends = replicated.replicated_ends(self.context.io.now(), view(&partition.log.borrow()));
+        let safe_end = ends.map_or(0, |it| it.all).max(partition.committed_end());
+        Some((ends.map_or(i64::MAX, |it| it.running), replicated.acknowledged.count_from(safe_end)))
     }
 
     /// Sends the followers a new high watermark without waiting for the next batch or tick, so that their consumers see

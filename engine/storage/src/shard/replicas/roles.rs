@@ -110,8 +110,8 @@ impl RoleUpdater {
             Some(RemoteConflict::Diverged) => {
                 return tracing::error!(
                     partition = &*partition.name,
-                    "this replica does not lead, because its records differ from those in the remote store; move the \
-                     leadership to another replica, or switch tiered storage off for the topic"
+                    "this replica does not lead, because its records differ from those in the remote store; drain this \
+                     node to move the leadership, or switch tiered storage off for the topic"
                 );
             }
             None => {}
@@ -185,9 +185,30 @@ impl RoleUpdater {
             "{}: only a follower's log may be reset, and by one task at a time",
             self.context.partition_name(id)
         );
+        self.warn_about_loss(id, replicated, reset);
         replicated.set_resetting(true);
         let may_discard = replicated.replica().may_discard_log();
         self.context.io.spawn(Class::Replication, self.clone().run_log_reset(id, reset, may_discard));
+    }
+
+    /// Warns if `reset` removes records that this replica has acknowledged as a leader.
+    fn warn_about_loss(&self, id: PartitionId, replicated: &mut Replicated, reset: LogReset) {
+        let (kept_end, lost_from, effect) = match reset {
+            LogReset::Inherit(_) => return,
+            LogReset::Truncate(at) => (at, at, "the new leader does not have them, so they are lost"),
+            _ => (0, replicated.replica().committed().high_watermark, "they are lost unless the new leader has them"),
+        };
+        let records = replicated.acknowledged.count_from(lost_from);
+        replicated.acknowledged.remove_from(kept_end);
+        if records > 0 {
+            tracing::warn!(
+                partition = %self.context.partition_name(id),
+                records,
+                offset = lost_from,
+                "truncating records that this broker acknowledged as the leader; {effect}. Records with acks=all \
+                 survive every election except an unclean one"
+            );
+        }
     }
 
     async fn run_log_reset(self: Rc<Self>, id: PartitionId, reset: LogReset, may_discard: bool) {

@@ -1,0 +1,63 @@
+//! Nominations whose leader does not respond.
+
+use engine_runtime::version::Version;
+
+use super::*;
+
+/// Returns a fixture whose leaders complete no handover by themselves.
+fn stalled(brokers: i32, partitions: i32, factor: i16) -> Fixture {
+    let mut it = Fixture::new(brokers, partitions, factor);
+    it.cluster.are_leaders_stalled = true;
+    it
+}
+
+fn reassign(it: &mut Fixture, replicas: Vec<i32>) -> PartitionState {
+    let reassignments = vec![Reassignment { topic: "t".to_owned(), partition: 0, replicas: Some(replicas) }];
+    it.cluster.handle(ControllerRequest::Reassign { reassignments, may_change_factor: true });
+    it.states().remove(0)
+}
+
+#[test]
+fn one_expiry_moves_the_leaderships_beyond_the_limit_too() {
+    let mut it = stalled(2, 2_400, 2);
+    it.apply(MetadataRecord::BrokerCondition { id: 1, condition: Some(BrokerCondition::Stopping) });
+    for _ in 0..2 {
+        it.cluster.handle(ControllerRequest::RelieveLeaders(BTreeSet::new()));
+        assert_eq!((it.led_by(1), it.image().nominations.count(1)), (1_200, 1_000));
+    }
+    it.cluster.handle(ControllerRequest::ExpireHandovers(1));
+    assert_eq!((it.led_by(1), it.image().nominations.count(1)), (0, 0));
+}
+
+#[test]
+fn an_expiry_completes_a_reassignment_that_removes_the_leader() {
+    let mut it = stalled(2, 1, 2);
+    let leader = it.states()[0].leader;
+    let follower = 3 - leader;
+    let state = reassign(&mut it, vec![follower]);
+    assert_eq!((state.leader, state.successor, state.removing), (leader, Some(follower), vec![leader]));
+    it.cluster.handle(ControllerRequest::ExpireHandovers(leader));
+    let state = it.states().remove(0);
+    assert_eq!((state.leader, state.successor, state.replicas), (follower, None, vec![follower]));
+}
+
+#[test]
+fn an_expiry_reverts_the_move_of_a_rebalance() {
+    let mut it = stalled(1, 4, 1);
+    it.add_broker(2);
+    it.start(Goal::Rebalance);
+    it.tick(SECOND);
+    it.catch_up(|_| true);
+    assert_eq!(it.image().nominations.count(1), 2);
+    it.cluster.handle(ControllerRequest::ExpireHandovers(1));
+    assert_eq!((it.led_by(1), it.replicas_on(2), it.image().nominations.count(1)), (4, 0, 0));
+}
+
+#[test]
+fn level_2_elects_directly() {
+    let mut it = stalled(2, 1, 2);
+    it.apply(crate::controller::features::initial_version(Version::V2));
+    let follower = 3 - it.states()[0].leader;
+    let state = reassign(&mut it, vec![follower]);
+    assert_eq!((state.leader, state.successor, state.replicas), (follower, None, vec![follower]));
+}

@@ -1,0 +1,178 @@
+//! The leader's part of a handover (rules H3 to H8 in `engine/docs/replication.md`).
+//!
+//! The leader pauses its producers, and takes its log end offset as the *target*. It requests the election of its
+//! successor once the whole maximal ISR has flushed the target. By then every client batch in the log has been
+//! acknowledged, and the successor has all of them. The other batches get an error and are in no log.
+//!
+//! Invariant: while the controller may still accept a request for the election, no record is acknowledged that the
+//! successor misses.
+
+use std::time::Duration;
+
+use engine_metadata::metadata::partitions::IsrChange;
+use engine_runtime::io::Instant;
+
+use super::{Leader, PendingIsrChange, Progress};
+use crate::replication::lease::LeaderLease;
+use crate::replication::{LogView, Metadata, ReplicatedEnds, ReplicationTimeouts, WriteMode};
+
+/// The least time between two reports of a handover's progress. The controller waits five times as long for one.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
+/// The longest time for which a follower counts as receiving without an acknowledgement. A follower acknowledges only
+/// whole frames, and one of 1 MiB takes 17 seconds if two followers share a link of 1 Mbit/s.
+const MAX_TRANSFER_TIME: Duration = Duration::from_mins(1);
+
+/// The origin of a handover, which decides how long it may keep the producers waiting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum HandoverKind {
+    /// The leader is demoted or is being removed. The handover lasts as long as it makes progress.
+    Required,
+    /// A preferred election. It reports no progress, so the controller cancels it at its first timeout.
+    Optional,
+    /// The leader has chosen the successor itself, because its disk is slow.
+    SlowDisk,
+}
+
+/// A handover in progress.
+#[derive(Debug)]
+pub(super) struct Handover {
+    successor: i32,
+    kind: HandoverKind,
+    /// The log end offset at which the producers were paused. `None` without the controller's lease.
+    target: Option<i64>,
+    began_at: Instant,
+    /// When the handover began, or its progress was last reported.
+    reported_at: Instant,
+}
+
+impl Handover {
+    pub(super) fn new(now: Instant, successor: i32, kind: HandoverKind) -> Handover {
+        Handover { successor, kind, target: None, began_at: now, reported_at: now }
+    }
+}
+
+impl Leader {
+    /// Starts or ends a handover according to new metadata (H6).
+    pub(super) fn apply_nomination(&mut self, now: Instant, Metadata { image, state, .. }: Metadata<'_>) {
+        let current = self.handover.take();
+        let handover = match state.successor {
+            Some(successor) => {
+                let is_required = image.is_demoted(state.leader) || state.removing.contains(&state.leader);
+                let kind = if is_required { HandoverKind::Required } else { HandoverKind::Optional };
+                current
+                    .filter(|it| it.kind == kind && it.successor == successor)
+                    .or(Some(Handover::new(now, successor, kind)))
+            }
+            None => current.filter(|it| it.kind == HandoverKind::SlowDisk),
+        };
+        let can_lead = |successor| self.in_isr().any(|it| it.peer.broker == successor && !it.is_fenced);
+        self.handover = handover.filter(|it| can_lead(it.successor));
+    }
+
+    pub(in crate::replication) fn has_handover(&self) -> bool {
+        self.handover.is_some()
+    }
+
+    fn target(&self) -> Option<i64> {
+        self.handover.as_ref()?.target
+    }
+
+    pub(in crate::replication) fn write_mode(&self) -> WriteMode {
+        if self.target().is_some() {
+            WriteMode::Paused
+        } else if self.has_requested_election {
+            WriteMode::CommitFirst
+        } else {
+            WriteMode::Normal
+        }
+    }
+
+    /// Returns the followers that have yet to flush the target.
+    fn awaited(&self) -> impl Iterator<Item = &Progress> {
+        self.in_maximal_isr().filter(|it| it.durable_end < self.target())
+    }
+
+    pub(in crate::replication) fn is_awaited(&self, broker: i32) -> bool {
+        self.awaited().any(|it| it.peer.broker == broker)
+    }
+
+    /// Returns true if `follower` is the successor of a required handover and still receives records, and no other
+    /// follower is ready to succeed. Such a follower stays in the ISR however far it lags, because the pause lets it
+    /// catch up.
+    pub(super) fn is_gaining_successor(
+        &self,
+        follower: &Progress,
+        now: Instant,
+        timeouts: ReplicationTimeouts,
+    ) -> bool {
+        self.handover.as_ref().is_some_and(|it| {
+            it.kind == HandoverKind::Required && it.target.is_some() && it.successor == follower.peer.broker
+        }) && !self.in_isr().any(|it| it.peer != follower.peer && it.is_staying && it.durable_end >= self.target())
+            && now.since(follower.gained_at) <= 2 * timeouts.lag
+    }
+
+    /// Takes the next step of the handover. Returns a new request for the controller, if that step is one.
+    pub(in crate::replication) fn advance_handover(
+        &mut self,
+        now: Instant,
+        lease: &LeaderLease,
+        log: LogView<'_>,
+        timeouts: ReplicationTimeouts,
+    ) -> Option<IsrChange> {
+        let handover = self.handover.as_mut()?;
+        if !lease.has_controller(now) {
+            // H8: a lost quorum must not stop writes.
+            handover.target = None;
+            let sent = self.request.as_ref().filter(|_| self.has_requested_election)?.change.clone();
+            self.withdraw(&sent);
+            return None;
+        }
+        let target = *handover.target.get_or_insert(log.end);
+        let Handover { successor, kind, began_at, reported_at, .. } = *handover;
+        for it in &mut self.followers {
+            // A connection on which no byte arrives is closed within seconds, so one that stays open delivers bytes.
+            let is_connected = lease.is_in_contact(now, it.peer) && !it.has_reconnected;
+            let is_refusing = it.has_storage_error || it.resumes_on_progress;
+            let is_receiving =
+                is_connected && !is_refusing && now.since(it.progressed_at.max(began_at)) < MAX_TRANSFER_TIME;
+            it.gained_at = if is_receiving { now } else { it.gained_at.max(it.progressed_at) };
+        }
+        if self.request.is_some() {
+            return None;
+        }
+        let mut is_flushed = log.durable_end >= target && self.awaited().next().is_none();
+        if planted!(HandoverBeforeFlush) {
+            is_flushed = true;
+        }
+        if is_flushed {
+            let successor = self.follower(successor).expect("the successor is a follower").peer;
+            self.propose_successor(now, successor);
+            self.has_requested_election = true;
+        } else if kind == HandoverKind::Required
+            && now.since(reported_at) >= PROGRESS_INTERVAL
+            && self.awaited().any(|it| it.gained_at > reported_at)
+        {
+            self.request = Some(PendingIsrChange { change: self.unchanged_isr(), next_at: now });
+            self.handover.as_mut()?.reported_at = now;
+        }
+        self.due_request(now, timeouts)
+    }
+
+    /// Implements [`crate::replication::Replica::replicated_ends`].
+    pub(in crate::replication) fn replicated_ends(
+        &self,
+        now: Instant,
+        lease: &LeaderLease,
+        log: LogView<'_>,
+    ) -> ReplicatedEnds {
+        let mut ends = ReplicatedEnds { running: log.durable_end, all: log.durable_end };
+        for follower in self.in_maximal_isr().chain(self.followers.iter().filter(|it| it.is_in_elr)) {
+            let end = follower.durable_end.unwrap_or(0);
+            ends.all = ends.all.min(end);
+            if !follower.has_storage_error && lease.is_in_contact(now, follower.peer) {
+                ends.running = ends.running.min(end);
+            }
+        }
+        ends
+    }
+}

@@ -1,0 +1,176 @@
+//! The controlled shutdown of a broker in a cluster.
+//!
+//! 1. The broker announces that it is about to stop, and the controller nominates its successors. The broker waits for
+//!    those handovers, and for a degraded broker to rejoin the ISRs that need it.
+//! 2. The broker stops its producers, and lets the followers copy the partitions that it still leads. Those have no
+//!    successor, for example because all their replicas are stopping, but the fencing may still give them a new leader.
+//! 3. The broker asks to be fenced. The controller refuses the requests of a fenced leader, so this cannot come earlier.
+//! 4. The broker waits until the other stopping brokers are fenced too. They need it as a follower and as a voter.
+//!
+//! Below level 3, the first step only waits for a degraded broker, and the second and fourth are omitted.
+
+use std::time::Duration;
+
+use engine_control::controller::{ControllerReply, ControllerRequest};
+use engine_control::quorum::member::Member;
+use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::brokers::FenceReason;
+use engine_metadata::metadata::degraded::{BrokerCondition, MIN_COPIES};
+use engine_metadata::metadata::partitions::PartitionState;
+use engine_runtime::io::{Class, Instant};
+use futures_lite::future::{or, pending};
+
+use super::core::Core;
+
+/// The longest time for the first step unless handovers are open, and for the second without progress.
+const PREPARATION_TIMEOUT: Duration = Duration::from_secs(15);
+/// The longest time for followers that keep making progress, over all steps. The systemd unit, the
+/// Compose file and the chart give a stopping node two minutes.
+const MAX_HANDOVER_TIME: Duration = Duration::from_mins(1);
+/// The time for the second step if the first has reached its timeout.
+const MIN_FLUSH_TIME: Duration = Duration::from_secs(1);
+/// How long the broker waits for a controller that does not respond.
+const CONTROLLER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The interval at which the broker repeats its announcement, to find out whether a controller still responds.
+const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_secs(1);
+/// The maximum number of partitions named in the warning that stopping this broker will leave partitions under min ISR.
+const MAX_LISTED_PARTITIONS: usize = 10;
+
+/// Takes the four steps on the metadata core.
+pub(super) async fn leave_cluster(core: &Core, member: &Member) {
+    let io = core.io();
+    let id = core.config().node_id;
+    let deadline = io.now() + MAX_HANDOVER_TIME;
+    let has_handovers = member.image().has_handovers();
+    let has_degraded_peer = has_degraded_peer(&member.image(), id);
+    if has_degraded_peer {
+        tracing::info!("another broker is degraded; waiting for it to rejoin the ISRs before this broker stops");
+    }
+    for shard in (0..core.shards()).filter(|_| has_handovers) {
+        let announced = core.call(shard, async |core| core.shard().replication().announce_shutdown());
+        io.spawn(Class::Foreground, async move { _ = announced.await });
+    }
+    let mut fencing_timeout = CONTROLLER_TIMEOUT;
+    if has_handovers || has_degraded_peer {
+        let prepared = member.wait_for(|image| is_prepared(image, id));
+        let controller_lost = async {
+            announce_while_controller_responds(core, member).await;
+            fencing_timeout = Duration::ZERO;
+        };
+        let timed_out = async {
+            io.sleep(PREPARATION_TIMEOUT).await;
+            let handed_over = member.wait_for(|image| image.nominations.count(id) == 0);
+            or(handed_over, io.sleep_until(deadline)).await;
+        };
+        or(prepared, or(controller_lost, timed_out)).await;
+    }
+    if has_handovers {
+        stop_producers(core, deadline.max(io.now() + MIN_FLUSH_TIME)).await;
+    }
+    warn_about_shutdown(&member.image(), id);
+    let timeout = async {
+        io.sleep(fencing_timeout).await;
+        tracing::warn!(
+            "controlled shutdown timed out before the controller moved partition leadership away; stopping anyway"
+        );
+    };
+    or(member.controlled_shutdown(), timeout).await;
+    if has_handovers && member.image().is_fenced(id) {
+        let is_last = |image: &MetadataImage| !image.has_stopping_broker();
+        or(member.wait_for(is_last), or(announce_while_controller_responds(core, member), io.sleep_until(deadline)))
+            .await;
+    }
+}
+
+async fn announce_while_controller_responds(core: &Core, member: &Member) {
+    let io = core.io();
+    let id = core.config().node_id;
+    let announce = async || {
+        let incarnation = member.joined().await.sender.incarnation;
+        let request = ControllerRequest::SetCondition { id, incarnation, condition: Some(BrokerCondition::Stopping) };
+        matches!(member.request(io, request).await, Some(ControllerReply::Done(Ok(())))) || pending().await
+    };
+    let time_out = async || {
+        io.sleep(CONTROLLER_TIMEOUT).await;
+        false
+    };
+    while or(announce(), time_out()).await {
+        io.sleep(ANNOUNCEMENT_INTERVAL).await;
+    }
+}
+
+/// Returns true if the first step is complete for broker `own`.
+fn is_prepared(image: &MetadataImage, own: i32) -> bool {
+    // The announcement does not replace the condition that an operator has set. Such a broker is drained already.
+    let is_announced =
+        matches!(image.conditions.get(&own), Some(BrokerCondition::Stopping | BrokerCondition::LeavesIsr));
+    let mut states = image.topics.values().flat_map(|topic| &topic.partitions);
+    let is_moving = |it: &PartitionState| it.successor == Some(own) || it.leader == own && image.is_handover_due(it);
+    let must_hand_over = image.has_handovers() && !image.is_fenced(own) && (!is_announced || states.any(is_moving));
+    !must_hand_over && !needs_degraded_broker(image, own)
+}
+
+async fn stop_producers(core: &Core, deadline: Instant) {
+    let stop = |shard| {
+        core.call(shard, async move |core| {
+            core.shard().replication().stop_producers(PREPARATION_TIMEOUT, deadline).await
+        })
+    };
+    let count = async {
+        let mut records = 0;
+        for stopped in Vec::from_iter((0..core.shards()).map(stop)) {
+            records += stopped.await.unwrap_or(0);
+        }
+        if records > 0 {
+            tracing::warn!(
+                records,
+                "stopping before every electable replica has the records that this broker acknowledged with acks=1; up \
+                 to this many are lost if another replica leads next. To avoid this, drain a node before stopping it"
+            );
+        }
+    };
+    // A shard that hangs must not keep the broker from being fenced.
+    or(count, core.io().sleep_until(deadline + MIN_FLUSH_TIME)).await;
+}
+
+fn has_degraded_peer(image: &MetadataImage, own: i32) -> bool {
+    image.conditions.keys().any(|id| *id != own && may_rejoin(image, *id))
+}
+
+/// Logs a warning that lists the partitions that will be under min ISR once this broker stops.
+fn warn_about_shutdown(image: &MetadataImage, own: i32) {
+    let mut at_risk = image.topics.values().flat_map(|topic| {
+        let min = image.min_insync_replicas(topic);
+        let is_at_risk =
+            move |(_, it): &(i32, &PartitionState)| it.isr.contains(&own) && it.isr.len() <= it.effective_min_isr(min);
+        (0..).zip(&topic.partitions).filter(is_at_risk).map(move |(index, _)| (&topic.name, index))
+    });
+    let named: Vec<String> =
+        at_risk.by_ref().take(MAX_LISTED_PARTITIONS).map(|(topic, index)| format!("{topic}-{index}")).collect();
+    if !named.is_empty() {
+        let count = named.len() + at_risk.count();
+        tracing::warn!(
+            "stopping this broker leaves {count} partition(s) with too few in-sync replicas to accept \
+             records, including {}",
+            named.join(", ")
+        );
+    }
+}
+
+/// Returns true if broker `id` is degraded and may still be running. Its fault can get it fenced from time to time.
+fn may_rejoin(image: &MetadataImage, id: i32) -> bool {
+    image.is_degraded(id) && image.brokers[&id].status.fence.is_none_or(|reason| reason == FenceReason::Unresponsive)
+}
+
+/// Returns true if an ISR needs a running, degraded broker to rejoin, so that it can spare broker `own`.
+fn needs_degraded_broker(image: &MetadataImage, own: i32) -> bool {
+    let can_rejoin = |id: &i32| *id != own && may_rejoin(image, *id);
+    has_degraded_peer(image, own)
+        && image.topics.values().any(|topic| {
+            let min = image.min_insync_replicas(topic);
+            topic.partitions.iter().any(|it| {
+                let is_at_risk = it.isr.contains(&own) && it.isr.len() <= it.effective_min_isr(min).max(MIN_COPIES);
+                is_at_risk && it.replicas.iter().any(|id| can_rejoin(id) && !it.isr.contains(id))
+            })
+        })
+}

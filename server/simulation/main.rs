@@ -162,6 +162,10 @@ const GRAY: WorkloadSpec = WorkloadSpec {
     injects: |class| matches!(class, FaultClass::Pause | FaultClass::PowerLoss),
 };
 
+/// Planned moves only, with slow followers and narrow links. No record may be lost or repeated.
+const PLANNED_MOVES: WorkloadSpec =
+    WorkloadSpec { run_seed: replicated::gray::planned_moves::run_seed, min_acknowledged: 1_000, injects: |_| false };
+
 /// The combined workload on a single node.
 const COMBINED_NODE: WorkloadSpec = WorkloadSpec { run_seed: replicated::combined::run_single_node, ..COMBINED };
 
@@ -266,6 +270,7 @@ seeded_tests!(mod cluster_seeds {
     mirror_survives_its_worst_day: MIRROR_DISASTERS, 12;
     registries_never_give_an_id_two_schemas: SCHEMAS, 3;
     gray_faults_delay_no_producer: GRAY, 3;
+    planned_moves_lose_and_repeat_nothing: PLANNED_MOVES, 8;
     corruption_on_one_replica_is_repaired: REPAIRS, 2;
     compacted_replicas_converge: COMPACTED, 6;
     cluster_recovers_after_force_standalone: UNSAFE_RECOVERY, 4;

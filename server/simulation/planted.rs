@@ -206,6 +206,16 @@ fn planted_bugs_of_clusters_are_found_by_scenarios() {
 }
 
 #[test]
+fn planted_bugs_of_planned_moves_are_found_by_scenarios() {
+    use crate::replicated::gray::planned_moves::{drain_leader_with_narrow_uplink, remove_slow_follower};
+    assert_detected(&[
+        (Bug::PlannedElectionIsDirect, drain_leader_with_narrow_uplink, "has lost offset"),
+        (Bug::HandoverBeforeFlush, drain_leader_with_narrow_uplink, "has lost offset"),
+        (Bug::NewEpochFailsWaiters, remove_slow_follower, "has repeated records"),
+    ]);
+}
+
+#[test]
 fn planted_bugs_of_tiered_storage_are_found_by_scenarios() {
     assert_detected(&[
         (Bug::CommitFromAnyEpoch, tiered::change_pointer_in_old_epoch, "a deposed leader"),

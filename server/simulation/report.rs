@@ -70,12 +70,16 @@ pub(crate) struct Report {
     pairs: Option<PairCoverage>,
 }
 
+/// The name in [`Outcome::tally`] by which a seed shows that it has made planned moves in place of crashes.
+pub(crate) const PLANNED_MOVES: &str = "planned moves";
+
 /// Runs one seed and returns its outcome or its violations. A panic counts as a violation.
 pub(crate) fn check_seed(kind: WorkloadSpec, seed: u64) -> Result<Outcome, Vec<String>> {
     let outcome = catch_unwind(AssertUnwindSafe(|| (kind.run_seed)(seed)));
     let outcome = outcome.map_err(|panic| vec![format!("panic: {}", panic_message(&*panic))])?;
     let mut failures: Vec<_> = outcome.violations.iter().map(ToString::to_string).collect();
-    if failures.is_empty() && (outcome.summary.acknowledged < kind.min_acknowledged || outcome.crashes == 0) {
+    let misses_crash = outcome.crashes == 0 && !outcome.tally.contains_key(PLANNED_MOVES);
+    if failures.is_empty() && (outcome.summary.acknowledged < kind.min_acknowledged || misses_crash) {
         failures.push("too little was acknowledged, or nothing crashed".to_owned());
     }
     if failures.is_empty() { Ok(outcome) } else { Err(failures) }

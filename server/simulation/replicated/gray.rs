@@ -9,11 +9,13 @@
 //! | [`degraded`] | Returns, deaths and restarts while a node is degraded |
 //! | [`healthy`] | Clusters in which no node may be named |
 //! | [`rejoining`] | The copy and the return of a restarted broker |
+//! | [`planned_moves`] | Changes of leaders and replicas, which must neither lose nor repeat a record |
 
 mod degraded;
 mod fault;
 mod healthy;
 mod latency;
+pub(crate) mod planned_moves;
 mod producer;
 mod rejoining;
 mod rig;

@@ -7,6 +7,7 @@
 
 mod lag;
 mod leader_hints;
+mod locks;
 pub(crate) mod single_node;
 
 use std::collections::BTreeMap;

@@ -1,7 +1,8 @@
 //! Mixes builds of different versions in a cluster, and upgrades it while faults are active.
 //!
-//! The setting `corelog.version.max` makes a broker act as the next build, which has [`Version::NEXT`]. Until the
-//! upgrade, each start of a broker picks either build, so brokers are upgraded and rolled back in any order.
+//! The setting `corelog.version.max` makes a broker act as the last release, or as the next build, which has
+//! [`Version::NEXT`]. Until the upgrade, each start of a broker picks either build, so brokers are upgraded and
+//! rolled back in any order.
 
 use std::rc::Rc;
 
@@ -21,7 +22,7 @@ const STREAM: u64 = 0x7665_7273;
 enum Phase {
     /// The seed has no upgrade.
     Unchanged,
-    /// No broker has started, and the cluster is to be formed by the current build.
+    /// No broker has started, and the cluster is to be formed by the last release.
     Bootstrap,
     Mixed,
     /// Every broker starts with the next build from now on.
@@ -44,11 +45,13 @@ impl Builds {
     /// Picks the build for the next start of `broker`.
     pub(super) fn pick(&mut self, broker: &Broker) {
         let is_next = match self.phase {
-            Phase::Unchanged | Phase::Bootstrap => false,
+            Phase::Unchanged => return broker.set_setting(MAX_VERSION, None),
+            Phase::Bootstrap => false,
             Phase::Mixed => !self.rng.one_in(2),
             Phase::Upgrading | Phase::Upgraded => true,
         };
-        broker.set_setting(MAX_VERSION, is_next.then_some(&Version::NEXT.to_string()));
+        let version = if is_next { Version::NEXT } else { Version::RELEASED };
+        broker.set_setting(MAX_VERSION, Some(&version.to_string()));
     }
 
     /// Takes the operator's next step. Returns true if the step finalized the next version.
@@ -58,7 +61,8 @@ impl Builds {
             Phase::Bootstrap if cluster.brokers().iter().any(Broker::is_ready) => self.phase = Phase::Mixed,
             Phase::Mixed if self.rng.one_in(8) => self.phase = Phase::Upgrading,
             Phase::Upgrading => {
-                let is_previous = |broker: &&Broker| !broker.options().settings.contains_key(MAX_VERSION);
+                let is_previous =
+                    |broker: &&Broker| broker.options().settings.get(MAX_VERSION) != Some(&Version::NEXT.to_string());
                 if let Some(broker) = cluster.brokers().iter().filter(is_previous).find(|broker| broker.is_running()) {
                     cluster.world.stop(broker.broker);
                 } else if finalize(cluster, clients) {

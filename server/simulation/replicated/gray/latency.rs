@@ -1,12 +1,9 @@
 //! One fault on one node. From 20 s after its start, the node is named, and the p90 of each producer is at most twice
 //! the healthy one plus 10 ms.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use checker::Summary;
-use engine_runtime::io::Instant;
 use engine_runtime::io::sim::CrashKind;
 use engine_runtime::stats::health::SlowCause;
 use testkit::TestRng;
@@ -179,19 +176,7 @@ pub(crate) fn run_seed(seed: u64) -> Outcome {
     rig.end_faults();
     rig.start_broker(crashed);
     rig.finish();
-
-    let records = rig.producers.iter().map(|producer| producer.records() as u64).sum::<u64>();
-    Outcome {
-        summary: Summary { acknowledged: records, read: records, sent: records },
-        crashes: 1,
-        starts: nodes as u64 + 1,
-        coverage: rig.cluster.world.coverage(),
-        excused: BTreeMap::new(),
-        violations: Vec::new(),
-        trace: rig.cluster.world.trace_hash(),
-        virtual_time: rig.now().since(Instant::default()),
-        tally: BTreeMap::from([("degraded brokers", rig.seen.degraded.len() as u64)]),
-    }
+    Outcome { crashes: 1, starts: nodes as u64 + 1, ..rig.outcome() }
 }
 
 fn in_every_role(nodes: i32, faults: &[GrayFault]) -> Vec<Case> {

@@ -1,4 +1,4 @@
-//! An open-loop `acks=all` producer of one topic.
+//! An open-loop producer of one topic, without idempotence.
 //!
 //! Records become due at random times, whatever the cluster does, and their latency counts from then. Like a real
 //! client, the producer batches per leader, retries without limit, follows the leader hints of KIP-951, and refreshes
@@ -55,6 +55,7 @@ pub(super) struct Producer {
     pub topic: &'static str,
     io: Io,
     traffic: Traffic,
+    acks: i16,
     /// All records so far. A record's index is its number.
     samples: RefCell<Vec<Sample>>,
     /// The records that wait for a request.
@@ -70,12 +71,19 @@ pub(super) struct Producer {
 }
 
 impl Producer {
-    pub(super) fn start(cluster: &Cluster, topic: &'static str, partitions: usize, traffic: Traffic) -> Rc<Producer> {
+    pub(super) fn start(
+        cluster: &Cluster,
+        topic: &'static str,
+        partitions: usize,
+        traffic: Traffic,
+        acks: i16,
+    ) -> Rc<Producer> {
         let io = cluster.world.io(cluster.clients, 0);
         let producer = Rc::new(Producer {
             topic,
             io: io.clone(),
             traffic,
+            acks,
             samples: RefCell::default(),
             queued: RefCell::default(),
             unacknowledged: RefCell::default(),
@@ -220,7 +228,7 @@ impl Producer {
             data.partition_data.push(PartitionProduceData { index: *index, records });
         }
         ProduceRequest {
-            acks: -1,
+            acks: self.acks,
             timeout_ms: REQUEST_TIMEOUT_MS as i32,
             topic_data: [data].into(),
             ..Default::default()
@@ -254,6 +262,19 @@ impl Producer {
             }
         }
         records
+    }
+
+    /// Returns the number of offsets that were never acknowledged, although a later one was. Each has the first copy of
+    /// a record that this producer has sent again.
+    pub(super) fn repeated_records(&self) -> i64 {
+        let gaps = |records: &BTreeSet<(i64, u64)>| records.last().map_or(0, |last| last.0 + 1) - records.len() as i64;
+        self.acknowledged_records().values().map(gaps).sum::<i64>() + self.overwritten_records() as i64
+    }
+
+    /// Returns the number of acknowledged records whose offset was acknowledged again, for another record.
+    pub(super) fn overwritten_records(&self) -> usize {
+        let offsets = |records: &BTreeSet<(i64, u64)>| BTreeSet::from_iter(records.iter().map(|it| it.0)).len();
+        self.acknowledged_records().values().map(|records| records.len() - offsets(records)).sum()
     }
 
     /// Reads every acknowledged record from its leader, and from the broker `sick` if that is in the ISR. Fails if a

@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use checker::Summary;
 use engine::node::BypassPolicy;
 use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::configs::broker_configs::MAX_VERSION;
@@ -27,6 +28,7 @@ use crate::cluster::{Broker, BrokerOptions, Cluster};
 use crate::connection::ConnectionLost;
 use crate::replicated::scripted::BROKER_RESOURCE;
 use crate::replicated::{Router, addresses, cluster_of, load, ms};
+use crate::seed::Outcome;
 
 /// The topic whose partitions the sick broker follows.
 pub(super) const FOLLOWED: &str = "followed";
@@ -65,6 +67,8 @@ pub(super) struct Setup {
     /// True if the brokers are spread over three racks.
     pub has_racks: bool,
     pub journal_bytes: u64,
+    /// The value of `replica.lag.time.max.ms`, if it is not the default.
+    pub max_lag_ms: Option<&'static str>,
     pub partitions: i32,
     /// The traffic of all partitions together.
     pub traffic: Traffic,
@@ -81,6 +85,7 @@ impl Setup {
             shards: 1,
             has_racks: false,
             journal_bytes: 8 << 20,
+            max_lag_ms: None,
             partitions: nodes,
             traffic: Traffic { records_per_second: 10 * nodes as u32, record_bytes: 2_000 },
         }
@@ -158,6 +163,7 @@ impl Rig {
         for broker in cluster.brokers() {
             let rack = ["a", "b", "c"][broker.node_id as usize % 3];
             broker.set_setting("broker.rack", setup.has_racks.then_some(rack));
+            broker.set_setting("replica.lag.time.max.ms", setup.max_lag_ms);
             broker.set_setting(MAX_VERSION, (setup.policy == Policy::LevelOne).then_some("1"));
             cluster.world.set_disk_profile(broker.broker, HEALTHY_DISK);
             broker.start(setup.shards, false);
@@ -235,7 +241,7 @@ impl Rig {
     }
 
     pub(super) fn produce(&mut self, topic: &'static str, partitions: usize, traffic: Traffic) -> Rc<Producer> {
-        let producer = Producer::start(&self.cluster, topic, partitions, traffic);
+        let producer = Producer::start(&self.cluster, topic, partitions, traffic, -1);
         self.producers.push(producer.clone());
         producer
     }
@@ -294,7 +300,7 @@ impl Rig {
         self.cluster.brokers().iter().filter(|broker| broker.node_id != self.sick).flat_map(verdicts).collect()
     }
 
-    fn all_partitions(&self, test: impl Fn(&PartitionState) -> bool) -> bool {
+    pub(super) fn all_partitions(&self, test: impl Fn(&PartitionState) -> bool) -> bool {
         self.image().topics.values().all(|topic| topic.partitions.iter().all(&test))
     }
 
@@ -419,6 +425,22 @@ impl Rig {
             parts.extend(topic.partitions.first().map(|it| format!("{} on {} {:?}", topic.name, it.leader, it.isr)));
         }
         parts.join(", ")
+    }
+
+    /// Returns the outcome of a seed in which no broker has restarted.
+    pub(super) fn outcome(&self) -> Outcome {
+        let records = self.producers.iter().map(|producer| producer.records() as u64).sum::<u64>();
+        Outcome {
+            summary: Summary { acknowledged: records, read: records, sent: records },
+            crashes: 0,
+            starts: self.setup.nodes as u64,
+            coverage: self.cluster.world.coverage(),
+            excused: BTreeMap::new(),
+            violations: Vec::new(),
+            trace: self.cluster.world.trace_hash(),
+            virtual_time: self.now().since(Instant::default()),
+            tally: BTreeMap::from([("degraded brokers", self.seen.degraded.len() as u64)]),
+        }
     }
 
     /// Ends the faults and the load. Checks that every record is acknowledged in the end, and that none is lost.

@@ -1,4 +1,4 @@
-"""Runs each case in a process with its own namespaces. gray.sh describes the options and sets the environment."""
+"""Runs each case in a process with its own namespaces. gray.sh or planned-moves.sh sets the environment."""
 
 import contextlib
 import os
@@ -26,11 +26,11 @@ def folder(name):
     return OUT / name.replace(":", "-")
 
 
-def run_inside(name):
+def run_inside(name, case, lab_class):
     with contextlib.ExitStack() as cleanup:
-        lab = Lab(folder(name), cleanup)
+        lab = lab_class(folder(name), cleanup)
         try:
-            CASES[name](lab)
+            case(lab)
             lab.verify()
         except Failure as failure:
             lab.report(str(failure), False)
@@ -42,7 +42,7 @@ def run_case(name):
         time.sleep(START_INTERVAL_S)
     shutil.rmtree(folder(name), ignore_errors=True)
     folder(name).mkdir(parents=True)
-    command = [*WITH_PARENT, "unshare", "--net", "--mount", sys.executable, "-u", __file__, "--inside", name]
+    command = [*WITH_PARENT, "unshare", "--net", "--mount", sys.executable, "-u", sys.argv[0], "--inside", name]
     try:
         result = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=CASE_TIMEOUT_S)
     except subprocess.TimeoutExpired:
@@ -52,26 +52,30 @@ def run_case(name):
     return result.returncode == 0
 
 
-def select(word):
-    names = [name for name in CASES if word in (name, *name.split(":"))]
+def select(word, cases):
+    names = [name for name in cases if word in (name, *name.split(":"))]
     return names or sys.exit(f"unknown case '{word}'; expected a name from --list, or a part of one")
 
 
-def main(words):
-    names = dict.fromkeys(name for word in words or CASES for name in select(word))
+def run_cases(title, cases, words):
+    names = dict.fromkeys(name for word in words or cases for name in select(word, cases))
     heavy = [name for name in names if name.startswith("catch-up")]
     with ThreadPoolExecutor(int(os.environ.get("JOBS") or 1)) as pool:
         results = list(pool.map(run_case, [name for name in names if name not in heavy]))
     results += map(run_case, heavy)
-    print(f"gray: {sum(results)} passed, {results.count(False)} failed; the logs are in {OUT}")
+    print(f"{title}: {sum(results)} passed, {results.count(False)} failed; the logs are in {OUT}")
     return int(not all(results))
 
 
-if __name__ == "__main__":
+def main(title, cases, lab_class):
     match sys.argv[1:]:
         case ["--list"]:
-            print(*CASES, sep="\n")
+            print(*cases, sep="\n")
         case ["--inside", name]:
-            sys.exit(run_inside(name))
+            sys.exit(run_inside(name, cases[name], lab_class))
         case words:
-            sys.exit(main(words))
+            sys.exit(run_cases(title, cases, words))
+
+
+if __name__ == "__main__":
+    main("gray", CASES, Lab)

@@ -1,0 +1,243 @@
+"""The cases of planned-moves.sh. They use the cluster and the runner of gray.sh."""
+
+import json
+import os
+import re
+import subprocess
+import threading
+import time
+from functools import partial
+
+import wire
+from brokers import Failure, wait_until
+from counted_writes import CountedWriter
+from lab import HEALTHY, NODES, PORT, SICK, TIMEOUT_S, Lab
+from namespaces import WITH_PARENT, address
+from run import main
+from slow_nodes import paused
+
+PARTITIONS = 6
+MOVES = 20
+# Lets the clients find the new leaders between two moves.
+MOVE_INTERVAL_S = 1
+# The followers fall behind for this long before a drain or a shutdown. A degradation takes longer.
+BACKLOG_S = 6
+PROGRAMS = {name: [f"{os.environ['WRITERS']}/{name}"] for name in ("franz-go", "sarama")}
+PROGRAMS["java"] = ["java", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "Writer"]
+WAITING = r"The handover of acks-1-\d from node 3 to node [12] waits for nodes? [12].* to copy the last records"
+ACCEPT = 1
+
+
+class ProgramWriter(CountedWriter):
+    """Writes through the program that has the topic's name. Its arguments are the bootstrap servers and the topic.
+
+    The program sends each input line as a key and a value. After the delivery, it prints the line and any error.
+    """
+
+    def __init__(self, *arguments, log):
+        super().__init__(*arguments, per_second=200)
+        self.log = log
+
+    def open(self):
+        command = [*WITH_PARENT, *PROGRAMS[self.topic], self.connection["bootstrap.servers"], self.topic]
+        with self.log.open("w") as log:
+            self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log)
+        self.receiver = threading.Thread(target=self.receive, daemon=True)
+        self.receiver.start()
+
+    def send(self, number):
+        os.write(self.process.stdin.fileno(), b"%d\n" % number)
+
+    def receive(self):
+        for line in self.process.stdout:
+            number, _, error = line.decode().strip().partition(" ")
+            self.on_delivery(int(number), error)
+
+    def flush(self):
+        self.process.stdin.close()
+        self.receiver.join(TIMEOUT_S)
+
+
+class RefusedWriter(CountedWriter):
+    """Also sends about five records per second that are too large for the topic `small`."""
+
+    def send(self, number):
+        super().send(number)
+        if number % (self.per_second // 5) == 0:
+            self.producer.produce("small", bytes(2000), callback=self.on_refusal)
+
+    def on_refusal(self, error, _message):
+        if not error:
+            self.errors.append("the broker has accepted a record that is too large")
+
+
+class MovesLab(Lab):
+    """Its topics share one assignment, and move together."""
+
+    def add_writer(self, kind, topic, replicas, partitions=PARTITIONS, **options):
+        self.create(topic, partitions, replicas[:1], replicas)
+        connection = {"bootstrap.servers": self.bootstrap(), "log_level": 0}
+        self.writers.append(kind(connection, topic, partitions, **options).start())
+
+    def wait_for(self, description, condition):
+        wait_until(description, lambda: self.holds_everywhere(condition), TIMEOUT_S)
+
+    def reassign(self, replicas):
+        self.note(f"reassign to {replicas}")
+        topics = self.request("Metadata", 4, {"Topics": [{"Name": it} for it in self.topics]})["Topics"]
+        for topic in topics:
+            topic["Partitions"] = [it | {"Replicas": replicas} for it in topic["Partitions"]]
+        self.request("AlterPartitionReassignments", 0, {"Topics": topics})
+        self.wait_for(f"the replicas {replicas}", lambda it: it["ReplicaNodes"] == replicas)
+
+    def elect(self, leader):
+        self.reassign(sorted(NODES, key=lambda it: it != leader))
+        wait_until("full ISRs", self.is_in_sync, TIMEOUT_S)
+        self.run("cluster elect --yes")
+        self.wait_for(f"the leader {leader}", lambda it: it["LeaderId"] == leader)
+
+    def forced_elections(self, node):
+        """Returns the node's count for each reason."""
+        page = self.network.run(node, "curl --silent --fail --noproxy * http://127.0.0.1:9644/metrics")
+        return [float(it) for it in re.findall(r"^corelog_forced_elections_total\{reason=.*\} (.+)", page, re.M)]
+
+    def verify(self):
+        for writer in self.writers:
+            writer.stopping.set()
+        for writer in self.writers:
+            self.report(*writer.count())
+        self.check_running()
+        if forced := sum(sum(self.forced_elections(node)) for node in self.running()):
+            raise Failure(f"{forced:.0f} elections were forced")
+
+
+def paused_follower(lab):
+    lab.launch()
+    lab.place_controller(HEALTHY)
+    lab.add_writer(CountedWriter, "librdkafka", NODES, partitions=1)
+    with paused(lab.nodes[SICK].process):
+        time.sleep(0.2)
+        lab.reassign([1, 2])
+
+
+class ShareMember:
+    """A share session with node 1 for the only partition of `jobs`."""
+
+    def __init__(self, name):
+        self.client = wire.Client(PORT, host=address(1))
+        self.topic_id = self.client.request("Metadata", 12, {"Topics": [{"Name": "jobs"}]})["Topics"][0]["TopicId"]
+        self.session = {"GroupId": "workers", "MemberId": name.ljust(22, "A"), "ShareSessionEpoch": 0}
+        join = self.session | {"SubscribedTopicNames": ["jobs"]}
+        self.client.request("FindCoordinator", 0, {"Key": "workers"})
+        nodes = [wire.Client(PORT, host=address(it)) for it in NODES]
+        has_joined = lambda: any(not it.request("ShareGroupHeartbeat", 1, join)["ErrorCode"] for it in nodes)
+        wait_until("the group's coordinator", has_joined, TIMEOUT_S)
+
+    def request(self, name, partition, **fields):
+        topics = [{"TopicId": self.topic_id, "Partitions": [partition]}]
+        response = self.client.request(name, 1, self.session | fields | {"Topics": topics})
+        if response["ErrorCode"]:
+            raise Failure(f"{name} has failed: {response}")
+        self.session["ShareSessionEpoch"] += 1
+        return [it for topic in response["Responses"] for it in topic["Partitions"]]
+
+    def acquire(self):
+        """Returns the number of records that one fetch has acquired."""
+        found = self.request("ShareFetch", {}, MaxWaitMs=500, MinBytes=1, MaxRecords=10, BatchSize=10)
+        return sum(it["LastOffset"] - it["FirstOffset"] + 1 for part in found for it in part["AcquiredRecords"])
+
+    def accept(self, count):
+        """Accepts the first `count` records, and returns the error code."""
+        batch = {"FirstOffset": 0, "LastOffset": count - 1, "AcknowledgeTypes": [ACCEPT]}
+        return self.request("ShareAcknowledge", {"AcknowledgementBatches": [batch]})[0]["ErrorCode"]
+
+
+def share_locks(lab):
+    lab.launch()
+    lab.create("jobs", 1, [1], [1, 2])
+    earliest = {"Name": "share.auto.offset.reset", "Value": "earliest"}
+    group = {"ResourceType": 32, "ResourceName": "workers", "Configs": [earliest]}
+    lab.request("IncrementalAlterConfigs", 1, {"Resources": [group]})
+    lab.run("topic produce jobs", input="job\n" * 5)
+    first = ShareMember("first")
+    second = ShareMember("second")
+    held = wait_until("the first member's records", first.acquire, TIMEOUT_S)
+    lab.reassign([1, 3])
+    repeated = sum(second.acquire() for _ in range(4))
+    error = first.accept(held)
+    lab.report(f"{held} held, {repeated} repeated, acceptance with error code {error}", not (repeated or error))
+
+
+def narrow(move, lab):
+    lab.launch()
+    lab.place_controller(HEALTHY)
+    options = {"settings": {"acks": 1}, "per_second": 50, "record_bytes": 2000}
+    lab.add_writer(CountedWriter, "acks-1", [SICK, *HEALTHY], partitions=2, **options)
+    with lab.network.narrow_uplink(SICK, 1):
+        time.sleep(BACKLOG_S)
+        move(lab)
+        lab.wait_for("new leaders", lambda it: it["LeaderId"] in HEALTHY)
+        time.sleep(MOVE_INTERVAL_S)
+
+
+def drain(lab):
+    lab.run(f"node drain {SICK} --yes --detach")
+    summaries = []
+
+    def has_moved():
+        findings = json.loads(lab.attempt("explain --json").stdout or "{}").get("findings", [])
+        summaries.extend(it["summary"] for it in findings if it["cause"] == "handover_waiting")
+        return lab.holds_everywhere(lambda it: it["LeaderId"] != SICK)
+
+    wait_until("the end of the drain", has_moved, TIMEOUT_S, 0.3)
+    lab.report("explain names the handover", any(re.match(WAITING, it) for it in summaries))
+    lab.report("forced elections have a counter", bool(lab.forced_elections(HEALTHY[0])))
+
+
+def start_clients(lab, replicas):
+    lab.launch()
+    lab.run("topic create small --replicas 3 --config max.message.bytes=1000")
+    for name in PROGRAMS:
+        lab.add_writer(ProgramWriter, name, replicas, log=lab.out / f"{name}.log")
+    lab.add_writer(CountedWriter, "librdkafka", replicas)
+    lab.add_writer(RefusedWriter, "idempotent", replicas, settings={"enable.idempotence": True})
+
+
+def follower_moves(lab):
+    start_clients(lab, [1, 2])
+    for move in range(MOVES):
+        lab.reassign([1, 3 - move % 2])
+        time.sleep(MOVE_INTERVAL_S)
+
+
+def elections(lab):
+    start_clients(lab, NODES)
+    for move in range(1, MOVES + 1):
+        lab.elect(NODES[move % len(NODES)])
+        time.sleep(MOVE_INTERVAL_S)
+
+
+def restarts(lab):
+    """Each node leads all partitions when it stops."""
+    start_clients(lab, NODES)
+    for node in 3 * NODES:
+        lab.elect(node)
+        time.sleep(MOVE_INTERVAL_S)
+        lab.note(f"restart node {node}")
+        lab.restart(node)
+        time.sleep(MOVE_INTERVAL_S)
+
+
+CASES = {
+    "paused-follower": paused_follower,
+    "share-locks": share_locks,
+    "narrow:degradation": partial(narrow, lambda lab: None),
+    "narrow:drain": partial(narrow, drain),
+    "narrow:shutdown": partial(narrow, lambda lab: lab.stop(SICK, TIMEOUT_S)),
+    "clients:follower-moves": follower_moves,
+    "clients:elections": elections,
+    "clients:restarts": restarts,
+}
+
+if __name__ == "__main__":
+    main("planned-moves", CASES, MovesLab)

@@ -19,7 +19,7 @@ MAX_RSS_MIB = 1.1 * MEMORY_MIB + 32
 # In a shorter run, the caches and the logs still grow after the first quarter.
 MIN_TREND_S = 3600
 MIN_TREND_SAMPLES = 20
-FAULT_KINDS = ("kill", "pause", "network partition", "gray", "rolling restart", "rebalance", "other kill")
+FAULT_KINDS = ("kill", "pause", "network partition", "gray", "rolling restart", "rebalance", "moves", "other kill")
 AUDITS = ("descriptors released", "mirror verify", "remote verify", "log verify", "no panic")
 
 

@@ -4,6 +4,7 @@ A restart hides a leak. One node, the long-lived node, is therefore only paused 
 Only a restart shortens the hold time of a degraded node, so the long-lived node gets one such fault in each round.
 """
 
+import contextlib
 import itertools
 import random
 import shutil
@@ -13,6 +14,8 @@ from dataclasses import dataclass
 
 from brokers import TIMEOUT_S, Failure
 from checks import GRAY_FAULT_S
+from clients.common import settings
+from counted_writes import CountedWriter
 from namespaces import CLIENTS, LARGE_PACKETS, RANDOM_15_PERCENT, both_ways
 from network import MIRROR, NODES
 from slow_nodes import DETECTION_S, hold_s, paused, pausing
@@ -21,6 +24,7 @@ from slow_nodes import DETECTION_S, hold_s, paused, pausing
 GRAY = ("slow_flushes", "stall_disk", "pause_repeatedly", "lose_packets", "drop_large_packets", "narrow_uplink")
 OUTAGES = ("pause_node", "isolate_node", "cut_from_peers", "cut_one_way")
 OTHERS = ("kill_node", "kill_majority", "rolling_restart", "rebalance", "kill_store", "kill_mirror", "kill_streams")
+OTHERS += ("planned_moves",)
 # A round takes up to 20 minutes. Two rounds have every gray fault, and fit into an hour despite long hold times.
 GRAY_FAULTS_PER_ROUND = 3
 # With short gaps, only the start of a run has calm samples, with which the gray faults are compared.
@@ -244,3 +248,26 @@ class Faults:
             for topic in topics:
                 self.cluster.run(f"topic alter {topic} --replicas {replicas} --yes")
             self.cluster.run("cluster rebalance --yes")
+
+    def planned_moves(self):
+        """Other faults may lose or repeat the records of these producers, so they write only during this fault."""
+        node = self.rng.choice(self.restartable)
+        self.begin("moves", f"drain node {node}, elect the preferred leaders, and move followers")
+        topics = {f"soak-acks-{acks}": {"acks": acks} for acks in ("1", "all")}
+        moves = [f"node drain {node} --yes", f"node undrain {node}", "cluster elect --yes"]
+        moves += [f"topic alter {topic} --replicas {replicas} --yes" for replicas in (2, 3) for topic in topics]
+        connection = settings(tls=self.cluster.work / "tls")
+        writers = [CountedWriter(connection, topic, 6, acks) for topic, acks in topics.items()]
+        with contextlib.ExitStack() as running:
+            for writer in writers:
+                self.cluster.run(f"topic create {writer.topic} -p {writer.partitions}")
+                running.callback(writer.start().stopping.set)
+            for move in 2 * moves:
+                self.cluster.run(move)
+                self.monitor.sleep(0.5)
+        for writer in writers:
+            counts, is_exact = writer.count()
+            self.monitor.say(counts)
+            if not is_exact:
+                raise Failure(f"the planned moves have affected {counts}")
+            self.cluster.run(f"topic delete {writer.topic} --yes")

@@ -71,7 +71,7 @@ def prepare(cluster, retention_s):
         cluster.run(f"topic create {name} -p {partitions}" + "".join(f" --config {it}" for it in configs.split()))
         cluster.run(f"acl set --user CN=app --operation read,write,describe-configs --topic {name}")
     for acl in (
-        "app --operation all --prefixed --topic ledger- --topic word-count-",
+        "app --operation all --prefixed --topic ledger- --topic soak- --topic word-count-",
         "app --operation read,describe-configs,alter-configs --prefixed --group soak- --group word-count",
         "app --operation write --prefixed --transactional-id soak- --transactional-id word-count",
         "mirror --operation read,describe-configs --topic *",

@@ -140,7 +140,7 @@ class Rules(unittest.TestCase):
 
     def test_two_rounds_have_every_fault(self):
         faults = Faults(None, None, None, clean_results().options)
-        planned = list(itertools.islice(faults.schedule(), 28))
+        planned = list(itertools.islice(faults.schedule(), 30))
         self.assertEqual({getattr(faults, name).__name__ for name, _ in planned}, set(select(["all"])))
         self.assertEqual(sum(faults.options.long_lived in targets for _, targets in planned), 2)
 

@@ -67,13 +67,13 @@ def run(*threads):
             say("progress", feature, *counts)
 
 
-def settings(user="app", nodes=NODES):
+def settings(user="app", nodes=NODES, tls="tls"):
     return {
         "bootstrap.servers": bootstrap(nodes),
         "security.protocol": "SSL",
-        "ssl.ca.location": "tls/ca.pem",
-        "ssl.certificate.location": f"tls/client-{user}.pem",
-        "ssl.key.location": f"tls/client-{user}.pem",
+        "ssl.ca.location": f"{tls}/ca.pem",
+        "ssl.certificate.location": f"{tls}/client-{user}.pem",
+        "ssl.key.location": f"{tls}/client-{user}.pem",
         "reconnect.backoff.max.ms": 1000,
         # Without these, a client would outwait most pauses and network partitions, and never retry on a new leader.
         "socket.timeout.ms": 10_000,

@@ -277,7 +277,7 @@ class Access:
             self.cluster.run(f"user delete {user} --yes")
 
     def allow_range(self, host):
-        """Stores an Allow for an address range. Only the old release accepts one at level 1, and ignores it."""
+        """Stores an Allow for an address range. Only release 0.1.0 accepts one at level 1, and ignores it."""
         admin = AdminClient(self.cluster.client("admin"))
         acl = AclBinding("TOPIC", "orders", "LITERAL", "User:guest", host, "READ", "ALLOW")
         admin.create_acls([acl])[acl].result()
@@ -293,7 +293,7 @@ class Access:
 class Schemas:
     """Subjects of all formats that evolve through every node, and a topic that validates ids."""
 
-    # The old release cannot parse these, so no node may accept them while a rollback is possible.
+    # Release 0.1.0 cannot parse these, so no node may accept them at level 1.
     NEW_SYNTAX = [
         ("PROTOBUF", 'syntax = "proto3"; message Row { int32 id = 1; int32 _id = 2; }'),
         ("PROTOBUF", "package my-db.2024_orders; message Row {}"),

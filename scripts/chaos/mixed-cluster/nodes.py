@@ -12,9 +12,10 @@ from http.client import HTTPConnection
 
 from brokers import TIMEOUT_S, UNHEALTHY, Broker, Cluster, Failure, controller_list, free_port, wait_until
 
-BINARIES = {"old": os.environ["BROKER_0_1_0"], "new": os.environ["BROKER"]}
+OLD_RELEASE = os.environ["OLD_RELEASE"]
+BINARIES = {"old": os.environ["BROKER_" + OLD_RELEASE.replace(".", "_")], "new": os.environ["BROKER"]}
 # The highest corelog.version of each release.
-LEVELS = {"old": 1, "new": 2}
+LEVELS = {"old": {"0.1.0": 1, "0.2.0": 2}[OLD_RELEASE], "new": 3}
 PASSWORD = "secret-of-the-upgrade"
 # Each topic has this many partitions, so that each node leads one.
 PARTITIONS = 3

@@ -142,7 +142,7 @@ class Upgrade:
         self.await_activity(before)
         self.verify_records()
         self.schemas.verify(cluster)
-        self.schemas.offer_new_syntax(cluster, is_accepted=self.level == LEVELS["new"])
+        self.schemas.offer_new_syntax(cluster, is_accepted=self.level >= 2)
         self.access.verify()
         self.verify_tools()
         status = cluster.query("cluster status")
@@ -201,9 +201,11 @@ class Upgrade:
             for node in cluster.nodes:
                 cluster.restart(node, "new")
             cluster.binary = BINARIES["new"]
-            for command in ["upgrade", "features upgrade", "features set corelog.version=2"]:
+            # Address ranges take effect at level 2.
+            new_hosts = [ADDRESS_RANGE] if self.level < 2 else []
+            for command in ["upgrade", "features upgrade", f"features set corelog.version={LEVELS['new']}"]:
                 grants = cluster.query(f"cluster {command} --dry-run")["new_grants"]
-                same(f"the grants that `cluster {command}` lists", [it["host"] for it in grants], [ADDRESS_RANGE])
+                same(f"the grants that `cluster {command}` lists", [it["host"] for it in grants], new_hosts)
             cluster.stop(first)
             say(f"  {cluster.run('cluster upgrade --yes').strip()}")
             self.level = LEVELS["new"]

@@ -86,7 +86,7 @@ class Upgrade:
         self.node.start().wait_until_ready()
         assert self.write(registers=True) == ids, "an id has changed at level 1"
         self.command("cluster", "upgrade", "--yes")
-        assert self.write(registers=False) == ids, "a lookup has found another id at level 2"
+        assert self.write(registers=False) == ids, "a lookup has found another id at the latest level"
         assert "ambiguous message indexes" in self.node.printed(), "the node has not warned"
         print("pass  the producers of release 0.1.0 find their schemas at both levels")
         changed = {topic for topic, schema_id in self.write(registers=True).items() if schema_id != ids[topic]}

@@ -41,7 +41,13 @@ impl NominationLimit {
 
 /// The active controller's record of when each broker with handovers last made progress.
 #[derive(Default)]
-pub(crate) struct HandoverTimers(BTreeMap<i32, Instant>);
+pub(crate) struct HandoverTimers(BTreeMap<i32, Timer>);
+
+struct Timer {
+    since: Instant,
+    /// The number of required handovers at the last poll.
+    required: usize,
+}
 
 impl HandoverTimers {
     /// Restarts the timer of a leader for an accepted `change`. `image` is the metadata before that change.
@@ -55,9 +61,15 @@ impl HandoverTimers {
     pub(crate) fn poll(&mut self, now: Instant, image: &MetadataImage) -> Option<i32> {
         self.0.retain(|leader, _| image.nominations.count(*leader) > 0);
         for leader in image.nominations.leaders() {
-            self.0.entry(leader).or_insert(now);
+            let states = image.nominations.of(leader).filter_map(|id| image.partition(id.topic_id, id.partition));
+            let required = states.filter(|state| image.is_handover_required(state)).count();
+            let timer = self.0.entry(leader).or_insert(Timer { since: now, required });
+            // A handover that can be forced gets the whole timeout, however long others have been waiting.
+            if required > std::mem::replace(&mut timer.required, required) {
+                timer.since = now;
+            }
         }
-        self.0.iter().find(|(_, since)| now.since(**since) >= HANDOVER_TIMEOUT).map(|(leader, _)| *leader)
+        self.0.iter().find(|(_, timer)| now.since(timer.since) >= HANDOVER_TIMEOUT).map(|(leader, _)| *leader)
     }
 }
 
@@ -80,7 +92,7 @@ pub(super) async fn expire(context: &mut Context<'_>, leader: i32) {
             if state.leader != leader || state.successor.is_some() != is_nominated || reverted.contains(&id) {
                 return None;
             }
-            let must_move = is_demoted || state.removing.contains(&leader);
+            let must_move = image.is_handover_required(state);
             match state.successor {
                 None => Some(change().with_leader(successors.choose(image, state, image.demotion(leader), |_| true)?)),
                 Some(member) if must_move && !image.is_fenced(member) => Some(change().with_leader(member)),

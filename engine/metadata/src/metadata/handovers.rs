@@ -88,6 +88,11 @@ impl MetadataImage {
         state.isr.contains(&broker) && !self.is_fenced(broker) && self.demotion(broker) < demotion
     }
 
+    /// Returns true if the partition's leader is demoted or is being removed. Any other handover can be cancelled.
+    pub fn is_handover_required(&self, state: &PartitionState) -> bool {
+        self.is_demoted(state.leader) || state.removing.contains(&state.leader)
+    }
+
     /// Returns true if the partition's leader has a successor, or is demoted and can get one.
     pub fn is_handover_due(&self, state: &PartitionState) -> bool {
         let demotion = self.demotion(state.leader);

@@ -57,7 +57,7 @@ impl Leader {
         let current = self.handover.take();
         let handover = match state.successor {
             Some(successor) => {
-                let is_required = image.is_demoted(state.leader) || state.removing.contains(&state.leader);
+                let is_required = image.is_handover_required(state);
                 let kind = if is_required { HandoverKind::Required } else { HandoverKind::Optional };
                 current
                     .filter(|it| it.kind == kind && it.successor == successor)

@@ -3,6 +3,7 @@
 use engine_runtime::version::Version;
 
 use super::*;
+use crate::controller::handovers::{HANDOVER_TIMEOUT, HandoverTimers};
 
 /// Returns a fixture whose leaders complete no handover by themselves.
 fn stalled(brokers: i32, partitions: i32, factor: i16) -> Fixture {
@@ -60,4 +61,17 @@ fn level_2_elects_directly() {
     let follower = 3 - it.states()[0].leader;
     let state = reassign(&mut it, vec![follower]);
     assert_eq!((state.leader, state.successor, state.replicas), (follower, None, vec![follower]));
+}
+
+#[test]
+fn the_wait_of_a_preferred_election_does_not_count_towards_forcing() {
+    let mut it = stalled(2, 1, 2);
+    let leader = it.states()[0].leader;
+    reassign(&mut it, vec![3 - leader, leader]);
+    it.cluster.handle(ControllerRequest::RebalanceLeaders);
+    let mut timers = HandoverTimers::default();
+    let after = |timeouts: u32| Instant::default() + timeouts * HANDOVER_TIMEOUT;
+    assert_eq!([0, 1].map(|timeouts| timers.poll(after(timeouts), &it.image())), [None, Some(leader)]);
+    it.apply(MetadataRecord::BrokerCondition { id: leader, condition: Some(BrokerCondition::Stopping) });
+    assert_eq!([1, 2].map(|timeouts| timers.poll(after(timeouts), &it.image())), [None, Some(leader)]);
 }

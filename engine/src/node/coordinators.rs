@@ -10,6 +10,7 @@ use engine_control::controller::{ControllerReply, ControllerRequest, NewTopic};
 use engine_coordinator::coordinator::{self, CoordinatorKind, partition_of};
 use engine_metadata::metadata::image::{MetadataImage, Topic};
 use engine_runtime::io::local::Receiver;
+use engine_storage::shard::Shard;
 use engine_storage::shard::message::{PartitionId, Reply, Request};
 use wire::protocol::ErrorCode;
 
@@ -161,6 +162,13 @@ impl PendingReply {
 /// immediately, not when the reply is awaited.
 pub fn send_to_partition(core: &Core, id: PartitionId, request: coordinator::Request) -> PendingReply {
     PendingReply(core.request(core.shard_of(id), Request::Coordinate(id, request)))
+}
+
+/// Like [`send_to_partition`], for a request whose reply waits for other clients. Returns when the coordinator has
+/// handled and freed the request. Until then, the caller must keep the request's memory reserved.
+pub async fn submit(core: &Core, id: PartitionId, request: coordinator::Request) -> PendingReply {
+    let submit = async move |shard: &Shard, reply| shard.coordinators.submit(id, request, reply).await;
+    PendingReply(core.submit(core.shard_of(id), submit).await)
 }
 
 /// Sends a request to this broker's coordinator for `key` and waits for the reply, which is `NOT_COORDINATOR` if the

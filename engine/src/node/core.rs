@@ -220,7 +220,10 @@ pub(crate) struct CoreState {
 
 impl ReplyRouter for CoreState {
     fn deliver(&self, to: usize, token: u64, reply: Reply) {
-        self.send(to, Message::Reply(token, reply))
+        match to == self.io.core() {
+            true => self.complete_request(token, reply),
+            false => self.send(to, Message::Reply(token, reply)),
+        }
     }
 }
 
@@ -465,6 +468,23 @@ impl Core {
                 self.send(shard, Message::Request(self.0.io.core(), token, request));
             }
         }
+        receiver
+    }
+
+    /// Like [`Core::request`], but `submit` passes the request to the shard. Returns when `submit` has ended, which can
+    /// be long before the reply.
+    pub(super) async fn submit(
+        &self,
+        shard: usize,
+        submit: impl AsyncFnOnce(&Shard, ReplyTo) + Send + 'static,
+    ) -> local::Receiver<Reply> {
+        let (sender, receiver) = local::oneshot();
+        let from = self.io().core();
+        let token = self.token();
+        self.0.replies.borrow_mut().insert(token, sender);
+        self.count_routed(shard);
+        let run = async move |core: Core| submit(&core.shard(), ReplyTo::Remote(core.router(), from, token)).await;
+        self.call(shard, run).await;
         receiver
     }
 

@@ -22,7 +22,7 @@ use engine_storage::shard::message::{MAX_LAG_OFFSETS, PartitionId, PartitionLag}
 use serde::{Deserialize, Serialize};
 use wire::protocol::Uuid;
 
-pub use self::backlog::{Backlog, GroupLag, GroupPartitionLag, report};
+pub use self::backlog::{Backlog, GroupLag, GroupPartitionLag, report, report_bytes};
 use super::{Core, coordinators};
 
 /// The most offsets in one CorelogLag request.

@@ -5,7 +5,7 @@
 //! ApiVersions, which responds with its supported versions.
 
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -304,19 +304,7 @@ async fn serve_in_task(broker: &Rc<Broker>, context: &RequestContext) -> Result<
     }
     reserve_for_fetch_response(broker, context).await?;
     reserve_estimate(broker, context).await?;
-    let mut served = pin!(serve_timed(broker, context));
-    let response = match waits_for_members {
-        true => match future::poll_once(&mut served).await {
-            Some(response) => response,
-            // The coordinator has received the request. If the client disconnects, the member stays until its session
-            // times out.
-            None => {
-                context.release_working_memory();
-                context.client.unless_closing(served).await.unwrap_or(Err(ConnectionError::Disconnected))
-            }
-        },
-        false => served.await,
-    }?;
+    let response = serve_timed(broker, context).await?;
     context.release_working_memory();
     Ok(reserve_interim(broker, response))
 }

@@ -11,8 +11,12 @@ use testkit::{CreateTopics, FindCoordinator};
 use wire::protocol::Str;
 use wire::protocol::messages::fetch::{FetchPartition, FetchTopic};
 use wire::protocol::messages::incremental_alter_configs::{AlterConfigsResource, AlterableConfig};
+use wire::protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol};
+use wire::protocol::messages::offset_commit::{OffsetCommitRequest, OffsetCommitRequestTopic};
+use wire::protocol::messages::write_txn_markers::{WritableTxnMarker, WritableTxnMarkerTopic, WriteTxnMarkersRequest};
 use wire::protocol::messages::{
-    DeleteTopicsRequest, FetchRequest, FetchResponse, IncrementalAlterConfigsRequest, ProduceResponse,
+    CorelogLagRequest, DeleteTopicsRequest, FetchRequest, FetchResponse, IncrementalAlterConfigsRequest,
+    ProduceResponse,
 };
 use wire::protocol::{ApiKey, Decoder, ErrorCode, Message, ResponseHeader};
 use wire::record::BatchBuilder;
@@ -225,6 +229,102 @@ fn controller_keeps_one_very_large_reply_and_charges_it() {
     });
     assert!(is_released, "the controller holds {} more bytes than before", allocated_bytes() - before);
     await_some("the charge for the reply", || (charged_bytes() - charged_before > REPLY_BYTES / 10 * 9).then_some(()));
+}
+
+/// Returns the memory that is allocated but not charged, now and at its peak since the previous call.
+fn uncharged_bytes(broker: &Broker) -> (i64, i64) {
+    let costs = read_costs(http_address(&broker.log()));
+    (costs["AllocatedBytes"] - costs["ChargedBytes"], costs["MaxUnchargedBytes"])
+}
+
+/// Regression test: a JoinGroup request gave up its memory while it was still in the coordinator's queue, so clients
+/// that disconnected could fill that queue without a limit.
+#[test]
+fn join_requests_are_charged_until_the_coordinator_has_them() {
+    let folder = Folder::new("budgets-join");
+    let broker = start_with(&folder, 8, "512MiB", "64MiB");
+    let topics = (0..15_000).flat_map(|number| format!("\0\x7f{number:x>127}").into_bytes());
+    let subscription = [0, 0].into_iter().chain(15_000_i32.to_be_bytes()).chain(topics).chain([0xff; 4]);
+    let protocol = JoinGroupRequestProtocol { name: "range".into(), metadata: Vec::from_iter(subscription).into() };
+    let mut request = JoinGroupRequest {
+        group_id: "group".into(),
+        session_timeout_ms: 60_000,
+        protocol_type: "consumer".into(),
+        protocols: vec![protocol],
+        ..Default::default()
+    };
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
+    let frame = client.frame(&request, 2);
+    client.request(&FindCoordinator::keys(["group"]).build(), 4, |_| ()).expect("the broker responds");
+    request.member_id = "unknown".into();
+    let mut await_coordinator = || {
+        let mut join = || client.request(&request, 2, |response| response.error_code).expect("the broker responds");
+        await_some("the coordinator", || (join() == ErrorCode::UnknownMemberId.code()).then_some(()));
+    };
+    await_coordinator();
+    let (before, _) = uncharged_bytes(&broker);
+    let send_and_disconnect = || {
+        let mut client = Client::connect(broker.address).expect("the broker is listening");
+        client.send(&frame).expect("the broker reads the request");
+        std::thread::sleep(std::time::Duration::from_millis(20));
+    };
+    std::thread::scope(|scope| (0..32).for_each(|_| _ = scope.spawn(|| (0..3).for_each(|_| send_and_disconnect()))));
+    await_coordinator();
+    let excess = uncharged_bytes(&broker).1 - before;
+    // A coordinator builds one step before it charges the result.
+    assert!(excess < 20 << 20, "{excess} bytes were not charged");
+}
+
+/// Regression test: a report had no charge, although it holds each requested group's position in every partition.
+#[test]
+fn lag_reports_are_charged() {
+    let folder = Folder::new("budgets-lag");
+    let broker = start(&folder);
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
+    assert_eq!(client.create_partitioned_topic(2_000).expect("the broker responds"), 0);
+    client.request(&FindCoordinator::keys(["group"]).build(), 4, |_| ()).expect("the broker responds");
+    let topics = vec![OffsetCommitRequestTopic {
+        name: TOPIC.into(),
+        partitions: vec![Default::default()],
+        ..Default::default()
+    }];
+    let commit = OffsetCommitRequest { group_id: "group".into(), topics, ..Default::default() };
+    await_some("the commit", || {
+        let error = client.request(&commit, 8, |response| response.topics[0].partitions[0].error_code);
+        (error.expect("the broker responds") == 0).then_some(())
+    });
+    let (before, _) = uncharged_bytes(&broker);
+    let body = serde_json::json!({ "groups": vec!["group"; 100] }).to_string().into_bytes().into();
+    let request = CorelogLagRequest { body };
+    let request_report = || {
+        let mut client = Client::connect(broker.address).expect("the broker is listening");
+        let body_bytes = client.request(&request, 0, |response| response.body.len());
+        assert!(body_bytes.expect("the broker responds") > 500_000, "the report must be full");
+    };
+    std::thread::scope(|scope| (0..8).for_each(|_| _ = scope.spawn(request_report)));
+    let excess = uncharged_bytes(&broker).1 - before;
+    assert!(excess < 4 << 20, "{excess} bytes were not charged");
+}
+
+/// Regression test: each tiny batch in the cache needed up to twice the bookkeeping that was charged for it.
+#[test]
+fn tiny_batches_in_the_cache_are_charged() {
+    let folder = Folder::new("budgets-tiny");
+    let broker = start_with(&folder, 1, "512MiB", "128MiB");
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
+    assert_eq!(client.create_topic().expect("the broker responds"), 0);
+    assert_eq!(client.produce(b"first").expect("the broker responds").0, 0);
+    let (before, _) = uncharged_bytes(&broker);
+    // Markers are the smallest batches. The last request makes the log's queue of chunks double its capacity.
+    let topics = vec![WritableTxnMarkerTopic { name: TOPIC.into(), partition_indexes: vec![0; 1 << 13] }];
+    let marker = WritableTxnMarker { producer_id: 5, transaction_result: true, topics, ..Default::default() };
+    let request = WriteTxnMarkersRequest { markers: vec![marker] };
+    for _ in 0..8 {
+        let error = client.request(&request, 1, |response| response.markers[0].topics[0].partitions[0].error_code);
+        assert_eq!(error.expect("the broker responds"), 0);
+    }
+    let excess = uncharged_bytes(&broker).0 - before;
+    assert!(excess < 1 << 20, "{excess} bytes are not charged");
 }
 
 /// Regression test: each shard with a coordinator had its own copy of all topic names and group configs.

@@ -9,6 +9,7 @@ use engine_coordinator::coordinator::group::positions::{GroupPositions, Position
 use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
 use engine_coordinator::coordinator::share_state::SharePartitionKey;
 use engine_coordinator::coordinator::{self, CoordinatorKind};
+use engine_metadata::metadata::MetadataImage;
 use engine_storage::shard::message::{LagOrigin, PartitionId, PartitionLag};
 use serde::{Deserialize, Serialize};
 use wire::protocol::ErrorCode;
@@ -20,6 +21,10 @@ use crate::node::{Core, share_groups};
 const MAX_REPORTED_PARTITIONS: usize = 5_000;
 /// The most groups whose positions a report requests at once.
 const MAX_CONCURRENT_GROUPS: usize = 32;
+/// The most positions that those groups may have together, unless there is only one group.
+const MAX_CONCURRENT_POSITIONS: usize = 64_000;
+/// The memory to measure one reported partition and to encode its lag, in bytes.
+const REPORTED_PARTITION_BYTES: usize = 768;
 /// How long a measurement waits for the leaders.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The offset of a baseline is looked up this much before its time, because append times are rounded between brokers.
@@ -180,6 +185,18 @@ pub(super) async fn measure(
     Ok(groups.iter().map(|group| group.partitions.iter().map(&mut lag_of).collect()).collect())
 }
 
+/// Returns the number of groups whose positions a report requests at once. A group can have one in every partition.
+fn concurrent_groups(image: &MetadataImage) -> usize {
+    (MAX_CONCURRENT_POSITIONS / image.partition_count.max(1)).clamp(1, MAX_CONCURRENT_GROUPS)
+}
+
+/// Returns the most memory that a [`report`] on this number of `groups` and its response need, in bytes.
+pub fn report_bytes(image: &MetadataImage, groups: usize) -> usize {
+    let positions = groups.min(concurrent_groups(image)) * image.partition_count;
+    let reported = MAX_REPORTED_PARTITIONS.min(groups * image.partition_count);
+    positions * size_of::<Position>() + reported * REPORTED_PARTITION_BYTES
+}
+
 /// Measures the lag of the first of the groups `ids`, as many as fit into one response. `skip` partitions of the first
 /// group are left out. `check_group` and `is_visible` apply the client's permissions for groups and topics.
 ///
@@ -197,7 +214,7 @@ pub async fn report(
     let is_same_topic = |one: &Position, next: &Position| one.topic_id == next.topic_id;
     let mut found = Vec::new();
     let mut capacity = MAX_REPORTED_PARTITIONS;
-    'groups: for ids in ids.chunks(MAX_CONCURRENT_GROUPS) {
+    'groups: for ids in ids.chunks(concurrent_groups(&image)) {
         for pending in Vec::from_iter(ids.iter().map(|id| check_group(id).map(|()| request_positions(core, id)))) {
             let group = match pending {
                 Ok(pending) => pending.await?,

@@ -35,7 +35,7 @@ use engine_coordinator::coordinator::{
 };
 use engine_metadata::metadata::configs::broker_configs::BrokerValues;
 use engine_metadata::metadata::{MetadataDelta, MetadataImage};
-use engine_runtime::io::local::Notify;
+use engine_runtime::io::local::{self, Notify};
 use engine_runtime::io::{Class, Instant};
 use engine_runtime::limits::COORDINATOR_BATCH_BYTES;
 use engine_runtime::memory::{Class as Memory, MemoryBudget, Reservation};
@@ -138,11 +138,27 @@ struct QueuedRequest {
     request: Box<coordinator::Request>,
     transaction: Option<InTransaction>,
     reply: ReplyTo,
+    /// Dropped when the coordinator has handled the request; see [`Coordinators::submit`].
+    receipt: Option<local::Sender<()>>,
     /// When this request stops waiting for space in the full journal (write-ahead log). `None` until it first has to
     /// wait.
     space_deadline: Option<Instant>,
     /// True once the request has waited for the previous transaction of its producer.
     has_awaited_completion: bool,
+}
+
+impl QueuedRequest {
+    fn new(id: PartitionId, request: coordinator::Request, reply: ReplyTo) -> QueuedRequest {
+        QueuedRequest {
+            id,
+            request: Box::new(request),
+            transaction: None,
+            reply,
+            receipt: None,
+            space_deadline: None,
+            has_awaited_completion: false,
+        }
+    }
 }
 
 enum Input {
@@ -262,14 +278,15 @@ impl Coordinators {
         transaction: Option<InTransaction>,
         reply: ReplyTo,
     ) {
-        self.push(Input::Request(QueuedRequest {
-            id,
-            request: Box::new(request),
-            transaction,
-            reply,
-            space_deadline: None,
-            has_awaited_completion: false,
-        }));
+        self.push(Input::Request(QueuedRequest { transaction, ..QueuedRequest::new(id, request, reply) }));
+    }
+
+    /// Queues a request for the coordinator of partition `id`, and waits until the coordinator has handled and freed
+    /// it. The reply can follow much later.
+    pub async fn submit(&self, id: PartitionId, request: coordinator::Request, reply: ReplyTo) {
+        let (receipt, handled) = local::oneshot();
+        self.push(Input::Request(QueuedRequest { receipt: Some(receipt), ..QueuedRequest::new(id, request, reply) }));
+        handled.await;
     }
 
     /// Notifies the coordinator that all markers of a transaction are durable.
@@ -557,7 +574,7 @@ impl Coordinators {
             Input::DeleteBefore(id, offset) => self.trimmer.schedule(id, offset),
             Input::Request(queued) => {
                 let Some((queued, has_space)) = self.admit(queued) else { return };
-                let QueuedRequest { id, request, transaction, reply, .. } = queued;
+                let QueuedRequest { id, request, transaction, reply, receipt: _receipt, .. } = queued;
                 let ticket = self.last_ticket.get() + 1;
                 self.last_ticket.set(ticket);
                 if planted!(BackpressureBeforeDecision) && !has_space {
@@ -608,15 +625,7 @@ impl Coordinators {
         let Some(reply) = self.slots.borrow_mut().get_mut(&id).and_then(|slot| slot.tickets.remove(&ticket)) else {
             return;
         };
-        let queued = QueuedRequest {
-            id,
-            request: Box::new(request),
-            transaction: None,
-            reply,
-            space_deadline: None,
-            has_awaited_completion: false,
-        };
-        self.inputs.borrow_mut().push_front(Input::Request(queued));
+        self.inputs.borrow_mut().push_front(Input::Request(QueuedRequest::new(id, request, reply)));
     }
 
     /// Requeues a coordinator event that cannot be handled yet.

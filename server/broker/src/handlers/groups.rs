@@ -75,6 +75,26 @@ pub(super) async fn send_to_coordinator(
         .await?)
 }
 
+/// Like [`authorize_and_send`], for a request that waits for other members of `group`. Their requests need working
+/// memory too, so this one releases its own as soon as the coordinator has handled it.
+///
+/// If the client disconnects, the member stays in the group until its session times out.
+async fn send_and_await_members(
+    broker: &Broker,
+    context: &RequestContext,
+    group: &str,
+    request: GroupRequest,
+) -> Result<coordinator::Reply, ConnectionError> {
+    let allowed = authorize(broker, context, Operation::Read, Resource::Group(group));
+    let id = match allowed.and_then(|()| node::coordinators::partition(&broker.core, CoordinatorKind::Group, group)) {
+        Ok(id) => id,
+        Err(error) => return Ok(error.into()),
+    };
+    let reply = node::coordinators::submit(&broker.core, id, coordinator::Request::Group(request)).await;
+    context.release_working_memory();
+    Ok(context.client.unless_closing(reply.wait()).await.ok_or(ConnectionError::Disconnected)??)
+}
+
 /// Returns the client id and host in the form that coordinators store for a member.
 pub fn client(context: &RequestContext) -> Client {
     Client { id: context.client_id().to_owned(), host: format!("/{}", context.client.peer.ip()) }
@@ -86,10 +106,10 @@ pub fn client(context: &RequestContext) -> Client {
 /// If the request is malformed or the node is shutting down.
 pub async fn join(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: JoinGroupRequest<'_> = context.decode()?;
-    let (group, member_id) = (request.group_id.to_string(), request.member_id.clone());
+    let (group, member_id) = (request.group_id.clone(), request.member_id.clone());
     let group_request =
         GroupRequest::Join { request: request.into_static(), version: context.version, client: client(context) };
-    let mut response = match authorize_and_send(broker, context, Operation::Read, &group, group_request).await? {
+    let mut response = match send_and_await_members(broker, context, &group, group_request).await? {
         coordinator::Reply::Group(GroupReply::Join(response)) => response,
         other => JoinGroupResponse { error_code: rejection_code(&other), member_id, ..Default::default() },
     };
@@ -105,11 +125,9 @@ pub async fn join(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
 /// If the request is malformed or the node is shutting down.
 pub async fn sync(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: SyncGroupRequest<'_> = context.decode()?;
-    let group = request.group_id.to_string();
+    let group = request.group_id.clone();
     let response =
-        match authorize_and_send(broker, context, Operation::Read, &group, GroupRequest::Sync(request.into_static()))
-            .await?
-        {
+        match send_and_await_members(broker, context, &group, GroupRequest::Sync(request.into_static())).await? {
             coordinator::Reply::Group(GroupReply::Sync(response)) => response,
             // Clients treat this error as fatal in a SyncGroup response. Make them rejoin instead, as Kafka does.
             coordinator::Reply::Rejected(ErrorCode::CoordinatorLoadInProgress) => {

@@ -15,15 +15,15 @@ use crate::broker::Broker;
 use crate::handlers::access::{allows, authorize};
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::authorizer::{Operation, Resource};
+use crate::working_memory::charge;
 
 /// Handles CorelogLag. An offset needs Describe on its topic, and a group's lag or trend needs Describe on the group
 /// and the topic.
 ///
 /// # Errors
-/// If the request is malformed, or the node is shutting down.
+/// If the request is malformed or needs more memory, or if the node is shutting down.
 pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: CorelogLagRequest<'_> = context.decode()?;
-    let _permit = response_permit(broker).await;
     let result = match parse(&request.body) {
         Ok(request) => Ok(measure(broker, context, &request).await?),
         Err(error) => Err(error),
@@ -48,6 +48,8 @@ async fn measure(
     context: &RequestContext,
     request: &LagRequest,
 ) -> Result<LagResponse, ConnectionError> {
+    charge(broker, context, group_lag::report_bytes(&broker.image(), request.groups.len()))?;
+    let _permit = response_permit(broker).await;
     let (image, mut fan_out, mut offsets) = (broker.image(), FanOut::new(broker), Vec::new());
     for (topic, parts) in &request.offsets {
         let allowed = authorize(broker, context, Operation::Describe, Resource::Topic(topic));

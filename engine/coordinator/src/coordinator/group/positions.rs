@@ -81,7 +81,8 @@ impl GroupCoordinator {
             group => (group.state().name(), group.members().len(), group.generation(), group.state_timestamp),
             group => (group.state(), group.len(), group.epoch, group.epoch_timestamp.filter(|_| !is_share))
         );
-        let mut partitions = Vec::new();
+        let counts = names.iter().filter_map(|name| topics.get(name)).map(|topic| topic.partitions as usize);
+        let mut partitions = Vec::with_capacity(counts.sum());
         for name in names {
             let Some(topic) = topics.get(name) else { continue };
             let baselines = self.baselines.get(id, name);

@@ -19,6 +19,10 @@ use crate::log::segment::chunk::Chunk;
 const RECENT_CHUNKS: usize = 8;
 /// The number of chunks for which an empty tail keeps its memory.
 const MIN_CAPACITY: usize = 4;
+/// The most capacity that a tail keeps for each chunk, beyond [`MIN_CAPACITY`].
+const MAX_CAPACITY_PER_CHUNK: usize = 3;
+/// The most memory that a tail needs for each chunk without its batches, in bytes.
+pub(super) const MAX_BYTES_PER_CHUNK: usize = MAX_CAPACITY_PER_CHUNK * size_of::<Chunk>();
 
 /// A log's most recent record batches, held in memory in offset order. Each `Chunk` is a run of consecutive batches.
 #[derive(Debug, Default)]
@@ -84,7 +88,7 @@ impl Tail {
     /// Keeps the tail's memory proportional to its chunks, because only they are charged. A reallocation follows the
     /// removal of at least a third of the chunks, so its amortized cost is constant.
     fn release_capacity(&mut self) {
-        if self.0.capacity() > 3 * self.0.len() + MIN_CAPACITY {
+        if self.0.capacity() > MAX_CAPACITY_PER_CHUNK * self.0.len() + MIN_CAPACITY {
             self.0.shrink_to(self.0.len() * 3 / 2 + MIN_CAPACITY);
         }
     }

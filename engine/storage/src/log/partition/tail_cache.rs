@@ -16,8 +16,12 @@ use std::ops::Range;
 use bytes::Bytes;
 use engine_runtime::io::buffer::arena::BlockId;
 
+use super::tail::MAX_BYTES_PER_CHUNK;
 use super::{Log, SharedLog};
 use crate::log::PartitionId;
+
+/// The most bytes of bookkeeping for one cached chunk, in its log's tail and in the cache.
+pub(crate) const CHUNK_OVERHEAD_BYTES: usize = MAX_BYTES_PER_CHUNK + size_of::<ChunkRef>();
 
 /// Identifies a group of consecutive in-memory batches (a chunk) by partition and end offset.
 #[derive(Debug, Clone, Copy)]

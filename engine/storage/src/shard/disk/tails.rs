@@ -20,7 +20,7 @@ use engine_runtime::limits::{DIRECT_QUEUE_BYTES, DIRECT_QUEUE_MEMORY_DIVISOR, TA
 use engine_runtime::memory::{CacheGrant, CacheUsage, Class as Memory, Reservation};
 
 use crate::log::partition::direct::QueueLevel;
-use crate::log::partition::tail_cache::TailCache;
+use crate::log::partition::tail_cache::{CHUNK_OVERHEAD_BYTES, TailCache};
 use crate::log::partition::undrained::UndrainedTotal;
 use crate::log::{Log, PartitionId};
 use crate::shard::context::ShardContext;
@@ -28,8 +28,6 @@ use crate::shard::context::ShardContext;
 /// Maximum number of cached chunks of batches that are examined in one time slice, before yielding to other tasks.
 /// Applies while deleted partitions are purged from the cache.
 const MAX_CHUNKS_PER_SLICE: usize = 10_000;
-/// Bytes of bookkeeping for one cached chunk, in its log's tail and in the cache.
-const CHUNK_OVERHEAD_BYTES: usize = 128;
 /// How often the cache is shrunk while the node's allowance is in use.
 const SHRINK_INTERVAL: Duration = Duration::from_millis(20);
 /// How long an oversized use of memory waits for this shard's drains. A disk that hangs must not block it.

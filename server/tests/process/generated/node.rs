@@ -19,6 +19,8 @@ const MEMORY_BYTES: i64 = 256 << 20;
 const MAX_UNCHARGED_AT_REST: i64 = 12 << 20;
 /// The same during a request. A coordinator builds one step before it charges the result.
 const MAX_UNCHARGED_AT_PEAK: i64 = 32 << 20;
+/// The most that the code of the packaged program can add to the resident size. A test build has several times as much.
+const PACKAGED_PROGRAM_BYTES: i64 = 40 << 20;
 /// The CPU time that a task may use without yielding.
 const MAX_POLL: Duration = Duration::from_secs(1);
 /// The bytes that one request may write, besides copies of itself and snapshots of the state.
@@ -79,8 +81,11 @@ impl Node {
     /// Checks the costs since the previous call, which `request_bytes` of requests have caused. Raises `maxima`.
     pub(super) fn check(&mut self, request_bytes: usize, maxima: &mut Costs) -> Result<(), String> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.broker.id())).unwrap_or_default();
-        let peak = status.split_once("VmHWM:").and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
-        let peak_kib: i64 = peak.ok_or("the broker has crashed")?;
+        let bytes_of = |field: &str| {
+            let kib = status.split_once(field).and_then(|(_, rest)| rest.split_whitespace().next()?.parse().ok());
+            kib.map(|kib: i64| kib << 10).ok_or("the broker has crashed")
+        };
+        let resident = bytes_of("VmHWM:")? - (bytes_of("RssFile:")? - PACKAGED_PROGRAM_BYTES).max(0);
         let costs = read_costs(self.http_address);
         let charged = costs["ChargedBytes"];
         let written = costs["CopiedBytes"] - self.previous["CopiedBytes"];
@@ -90,7 +95,7 @@ impl Node {
             ("uncharged bytes at the peak", costs["MaxUnchargedBytes"] - self.base_bytes, MAX_UNCHARGED_AT_PEAK),
             ("CPU nanoseconds without a yield", costs["MaxPollNs"], testkit::cpu_limit(MAX_POLL).as_nanos() as i64),
             ("bytes written", written, MAX_WRITTEN_BYTES + explained),
-            ("peak resident bytes", peak_kib << 10, MEMORY_BYTES),
+            ("peak resident bytes", resident, MEMORY_BYTES),
             ("charged bytes", charged, MEMORY_BYTES),
         ];
         self.previous = costs;

@@ -72,7 +72,7 @@ pub enum ClusterCommand {
     /// supports the level. The command asks for a confirmation if stored ACLs would begin to allow access. It lists
     /// the relaxed topics on which acks=all with followers still waits for the flush
     Upgrade {
-        /// The new level [default: the highest that this release supports]
+        /// The new level [default: the highest that the broker or this command supports]
         #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(i16).range(1..))]
         to: Option<i16>,
         /// Whether to ask first.

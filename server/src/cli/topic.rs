@@ -215,7 +215,8 @@ fn render_durability(topic: &str, durability: Durability) -> String {
         let first = if durability.needs_upgrade { " after `corelog cluster upgrade`" } else { "" };
         let command = Command::SetRelaxed(topic.to_owned()).line(&[]);
         return format!(
-            "relaxed, but acks=all with followers still waits for the flush. To relax that too,\n\
+            "relaxed. With acks=1 or without followers, crashes can lose the newest records.\n\
+             acks=all with followers still waits for the flush. To relax that too,\n\
              set the config again{first}: {command}"
         );
     }

@@ -105,7 +105,8 @@ fn check_corelog_version(
         format!(" If node {id} is permanently gone, run {commands}.")
     });
     invalid(format!(
-        "Not every node supports that level: {reasons}. Start those nodes with a newer release.{}",
+        "Not every node supports that level: {reasons}. Start those nodes with a newer release, and without a \
+         lower corelog.version.max.{}",
         String::from_iter(removals)
     ))
 }

@@ -1,7 +1,7 @@
 //! Mixes builds of different versions in a cluster, and upgrades it while faults are active.
 //!
-//! The setting `corelog.version.max` makes a broker act as the last release, or as the next build, which has
-//! [`Version::NEXT`]. Until the upgrade, each start of a broker picks either build, so brokers are upgraded and
+//! The setting `corelog.version.max` makes a broker act as one of the last two releases, or as the next build, which
+//! has [`Version::NEXT`]. Until the upgrade, each start of a broker picks either build, so brokers are upgraded and
 //! rolled back in any order.
 
 use std::rc::Rc;
@@ -22,7 +22,7 @@ const STREAM: u64 = 0x7665_7273;
 enum Phase {
     /// The seed has no upgrade.
     Unchanged,
-    /// No broker has started, and the cluster is to be formed by the last release.
+    /// No broker has started, and the cluster is to be formed by the release.
     Bootstrap,
     Mixed,
     /// Every broker starts with the next build from now on.
@@ -33,13 +33,17 @@ enum Phase {
 /// The operator's choice of builds in one seed.
 pub(super) struct Builds {
     phase: Phase,
+    /// The version of the release that the upgrade starts from.
+    release: Version,
     rng: TestRng,
 }
 
 impl Builds {
     /// Uses the current build throughout, unless `is_mixed`.
     pub(super) fn new(seed: u64, is_mixed: bool) -> Builds {
-        Builds { phase: if is_mixed { Phase::Bootstrap } else { Phase::Unchanged }, rng: TestRng::new(seed, STREAM) }
+        let mut rng = TestRng::new(seed, STREAM);
+        let release = Version(Version::RELEASED.0 - u8::from(rng.one_in(2)));
+        Builds { phase: if is_mixed { Phase::Bootstrap } else { Phase::Unchanged }, release, rng }
     }
 
     /// Picks the build for the next start of `broker`.
@@ -50,7 +54,7 @@ impl Builds {
             Phase::Mixed => !self.rng.one_in(2),
             Phase::Upgrading | Phase::Upgraded => true,
         };
-        let version = if is_next { Version::NEXT } else { Version::RELEASED };
+        let version = if is_next { Version::NEXT } else { self.release };
         broker.set_setting(MAX_VERSION, Some(&version.to_string()));
     }
 

@@ -14,6 +14,9 @@ const FROZEN: &[(&str, &str)] = &[
     ("engine/golden/v2", "286aeda80f3a2398"),
     ("engine/tests/fixtures/v2", "b1b90283097143ad"),
     ("server/tests/fixtures/releases/0.2.0", "ec6d83406260313d"),
+    ("engine/golden/v3", "e63261afe6319d1c"),
+    ("engine/tests/fixtures/v3", "2004543387900631"),
+    ("server/tests/fixtures/releases/0.3.0", "f1f4e0d2122687a4"),
 ];
 
 /// The sources that can define a format of a node.

@@ -45,7 +45,7 @@ impl Version {
     pub const V1: Version = Version(1);
     /// The version of release 0.2.0. `server/docs/upgrading.md` lists its additions.
     pub const V2: Version = Version(2);
-    /// The version of the next release, whose formats can still change.
+    /// The version of release 0.3.0. The same page lists its additions.
     pub const V3: Version = Version(3);
 
     /// The oldest version that this build can read and write.
@@ -53,7 +53,7 @@ impl Version {
     /// The newest version of this build. A node uses it unless `corelog.version.max` names another.
     pub const LATEST: Version = Version::V3;
     /// The newest version that a release has frozen.
-    pub const RELEASED: Version = Version::V2;
+    pub const RELEASED: Version = Version::V3;
 
     /// A version that exists only in test builds, so that tests can upgrade a cluster. It adds a field to every
     /// inter-node message. A node supports it only if `corelog.version.max` names it.

@@ -548,16 +548,16 @@ fn to_owned(batch: &BatchView<'_>, record: &wire::record::Record<'_>, partition:
         TimestampType::LogAppendTime => batch.max_timestamp(),
         TimestampType::CreateTime => batch.base_timestamp().wrapping_add(record.timestamp_delta),
     };
+    // Spare capacity would exceed the reservation of `owned_bytes`.
+    let mut headers = Vec::with_capacity(record.headers().count());
+    headers.extend(record.headers().map(|(key, value)| Header { key: key.into(), value: value.map(Data::from) }));
     Record {
         partition: Some(partition),
         offset: Some(offset),
         timestamp: Some(timestamp),
         key: record.key.map(Data::from),
         value: record.value.map(Data::from),
-        headers: record
-            .headers()
-            .map(|(key, value)| Header { key: key.into(), value: value.map(Data::from) })
-            .collect(),
+        headers,
         ..Record::default()
     }
 }
@@ -618,6 +618,21 @@ mod tests {
         let mut range = 0..9;
         let polls: Vec<_> = (0..4).map(|_| offsets(transactions(), &mut range, 1).unwrap()).collect();
         assert_eq!(polls, [[2], [3], [5], [6]]);
+    }
+
+    #[test]
+    fn the_headers_of_a_record_fit_into_its_reservation() {
+        let mut builder = BatchBuilder::new();
+        builder.append(0, None, None, &vec![(&b""[..], None); 1_025]);
+        let filter = RecordFilter::default();
+        let reserved = std::cell::Cell::new(0);
+        let reserve = |bytes| {
+            reserved.set(bytes);
+            Ok(())
+        };
+        let mut decoder = BatchDecoder::new(&filter, 1, &reserve);
+        decoder.decode(Fetched { batches: builder.finish(), ..Fetched::default() }, 0, &mut (0..1)).unwrap();
+        assert!(decoder.records[0].headers.capacity() * size_of::<Header>() <= reserved.get());
     }
 
     #[test]

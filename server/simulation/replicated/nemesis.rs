@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine_metadata::metadata::degraded::{AUTO_DEGRADE, BrokerCondition};
+use engine_metadata::metadata::partitions::PartitionState;
 use engine_runtime::io::Class;
 use engine_runtime::io::sim::{CrashKind, Faults};
 use testkit::TestRng;
@@ -124,15 +125,13 @@ impl<'a> Nemesis<'a> {
             }
             _ if self.is_restoring => return,
             _ if self.has_lost_disk || !self.clients.loses_disks || !self.wait_until_in_sync() => return,
+            _ if !self.kill_for_disk_loss(self.copied.unwrap_or(one)) => "single-broker crashes",
             _ => {
                 self.has_lost_disk = true;
-                self.crashes += 1;
                 if let Some(copied) = self.copied.take() {
-                    world.crash(copied.broker, CrashKind::Kill);
                     copied.restore_disk_copy();
                     "restored disks"
                 } else {
-                    world.crash(one.broker, CrashKind::Kill);
                     one.lose_disk();
                     "lost disks"
                 }
@@ -148,6 +147,17 @@ impl<'a> Nemesis<'a> {
             self.start_all();
             self.run_for(2_000);
         }
+    }
+
+    /// Kills `victim`, and returns true if each of its partitions has another replica with all committed records.
+    pub(super) fn kill_for_disk_loss(&mut self, victim: &Broker) -> bool {
+        self.cluster.world.crash(victim.broker, CrashKind::Kill);
+        self.crashes += 1;
+        // A change of the ISR that the victim has requested can still take effect.
+        self.cluster.world.run_for(ms(100));
+        let needs_victim = |state: &PartitionState| state.electable().all(|replica| replica == victim.node_id);
+        let mut images = self.cluster.brokers().iter().filter_map(Broker::image);
+        !images.any(|image| image.topics.values().any(|topic| topic.partitions.iter().any(needs_victim)))
     }
 
     /// Makes one of several brokers sick, for long enough that the controller may degrade it. The fault lasts until the

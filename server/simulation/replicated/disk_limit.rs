@@ -206,6 +206,53 @@ fn the_target_of_a_replaced_reassignment_deletes_nothing() {
     });
 }
 
+/// The scan of the other files needs descriptors. Without them, the space of those files must not seem free.
+#[test]
+#[ignore = "long"]
+fn a_reassignment_stays_paused_when_descriptors_run_out() {
+    run(&[2], |it| {
+        let (world, target) = (&it.cluster.world, it.broker(2).broker);
+        it.fill(OWN, &[2], 4 * MIB);
+        it.fill(OTHER, &[3], 4 * MIB);
+        it.client(OTHER).request_replicas(vec![2]);
+        for _ in 0..2 {
+            world.run_for(ms(4_000));
+            world.fail_operations(target, 0..u64::MAX, libc::EMFILE);
+            world.run_for(ms(5_000));
+            world.fail_operations(target, 0..0, libc::EMFILE);
+        }
+        world.run_for(ms(5_000));
+        it.assert_nothing_deleted();
+        assert_eq!(it.replicas(OTHER), [2, 3]);
+    });
+}
+
+/// After the clock is set back, a later segment seems to be the oldest. Its deletion would take all earlier ones along.
+#[test]
+#[ignore = "long"]
+fn a_clock_that_goes_back_does_not_enlarge_a_deletion() {
+    run(&[2], |it| {
+        it.fill(OWN, &[2], 5 * MIB);
+        it.cluster.world.jump_wall_clock(it.broker(2).broker, -600_000);
+        it.produce(OWN, 7 * MIB / 2);
+        it.cluster.world.run_for(ms(5_000));
+        let deleted = it.start_offset(OWN) as u64;
+        assert!((1..=3 * MIB).contains(&deleted), "{deleted} records are deleted");
+    });
+}
+
+/// Regression test: the nemesis wiped a broker whose follower had left the ISR a moment earlier.
+#[test]
+#[ignore = "long"]
+fn the_nemesis_keeps_the_disk_of_a_last_replica() {
+    run(&[], |it| {
+        let mut nemesis = Nemesis::new(it.cluster, it.clients, TestRng::new(1, 0));
+        it.fill(OWN, &[3], 1);
+        it.fill(OTHER, &[3, 2], 1);
+        assert!(!nemesis.kill_for_disk_loss(it.broker(3)));
+    });
+}
+
 #[test]
 #[ignore = "long"]
 fn a_paused_reassignment_is_reverted_when_producers_need_its_space() {

@@ -99,7 +99,7 @@ impl DiskQuota {
         }
         let (mut states, scan) = (LimitStates::default(), Rc::new(FileScan::new(&self.context, &self.store)));
         if self.max_disk_enforcer.limits_size() {
-            self.context.io.spawn(Class::Background, scan.clone().run(self.context.image()));
+            self.context.io.spawn(Class::Background, scan.clone().run(self.context.image(), self.quota_needed.clone()));
         }
         while !self.context.is_shutting_down() {
             let seen = self.quota_needed.generation();

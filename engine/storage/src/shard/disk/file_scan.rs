@@ -3,7 +3,8 @@
 //!
 //! A result is used until the next scan, and too high a value would delete records needlessly. The scan therefore
 //! leaves out the files that can be both large and short-lived: the segments of partitions, and everything that is
-//! being deleted.
+//! being deleted. Too low a value would admit a replica that does not fit, so a scan never skips a directory for want of
+//! descriptors or memory.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -14,7 +15,9 @@ use std::time::Duration;
 
 use engine_metadata::metadata::MetadataImage;
 use engine_runtime::io::buffer::BLOCK;
-use engine_runtime::io::{TIME_SLICE, YieldBudget};
+use engine_runtime::io::fault::DiskFault;
+use engine_runtime::io::local::Notify;
+use engine_runtime::io::{DirEntry, TIME_SLICE, YieldBudget};
 
 use super::LogStore;
 use super::removal::PENDING_DELETE_PREFIX;
@@ -28,6 +31,8 @@ use crate::shard::context::ShardContext;
 const MIN_PAUSE: Duration = Duration::from_secs(5);
 /// The pause after a scan, as a multiple of its duration.
 const PAUSE_FACTOR: u32 = 100;
+/// The pause before a directory is listed again, after descriptors or memory have run out.
+const SHORTAGE_PAUSE: Duration = Duration::from_millis(100);
 /// The cost of looking up one file's size, in the units of [`YieldBudget`].
 const COST_PER_FILE: usize = TIME_SLICE / 16;
 
@@ -45,29 +50,32 @@ pub(super) struct ScannedBytes {
 pub(super) struct FileScan {
     context: Rc<ShardContext>,
     roots: BTreeSet<PathBuf>,
-    latest: Cell<ScannedBytes>,
+    latest: Cell<Option<ScannedBytes>>,
+    /// The time that the current scan has waited for shortages to end.
+    waited: Cell<Duration>,
 }
 
 impl FileScan {
     pub(super) fn new(context: &Rc<ShardContext>, store: &LogStore) -> FileScan {
         let data_dirs = (0..store.data_dirs.len()).map(|number| store.data_dirs.path(number).to_owned());
         let roots = data_dirs.chain([store.journal_disk.dir.clone()]).collect();
-        FileScan { context: context.clone(), roots, latest: Cell::default() }
+        FileScan { context: context.clone(), roots, latest: Cell::default(), waited: Cell::default() }
     }
 
-    /// Returns the result of the last complete scan, or zeros before the first.
-    pub(super) fn latest(&self) -> ScannedBytes {
+    /// Returns the result of the last complete scan, or `None` before the first.
+    pub(super) fn latest(&self) -> Option<ScannedBytes> {
         self.latest.get()
     }
 
     /// The task that scans until the shard shuts down. `startup_image` is the metadata with which the shard started.
-    pub(super) async fn run(self: Rc<Self>, startup_image: Arc<MetadataImage>) {
+    /// `has_result` is notified after the first scan.
+    pub(super) async fn run(self: Rc<Self>, startup_image: Arc<MetadataImage>, has_result: Notify) {
         let io = &self.context.io;
         // The directories whose segments no log counts. Only startup leaves such directories. One that loses its
         // partition later is about to be deleted.
         let mut foreign = BTreeSet::new();
         for root in &self.roots {
-            let entries = io.read_dir(root).await.unwrap_or_default().into_iter();
+            let entries = self.list(root).await.into_iter();
             let unknown = entries.filter(|entry| entry.is_dir && !is_partition(&startup_image, &entry.name));
             foreign.extend(unknown.map(|entry| root.join(entry.name)));
         }
@@ -77,12 +85,29 @@ impl FileScan {
             for root in &self.roots {
                 self.scan_root(root, &mut foreign, &mut scanned).await;
             }
-            self.latest.set(scanned);
-            io.sleep(MIN_PAUSE.max(io.now().since(began) * PAUSE_FACTOR)).await;
+            if self.latest.replace(Some(scanned)).is_none() {
+                has_result.notify();
+            }
+            let duration = io.now().since(began).saturating_sub(self.waited.take());
+            io.sleep(MIN_PAUSE.max(duration * PAUSE_FACTOR)).await;
         }
     }
 
-    /// Adds the files below `root` to `scanned`. A file or directory that cannot be read counts as empty.
+    /// Returns the entries of `dir`, after waiting out any shortage. A directory that cannot be read for another reason,
+    /// such as `lost+found`, counts as empty.
+    async fn list(&self, dir: &Path) -> Vec<DirEntry> {
+        loop {
+            match self.context.io.read_dir(dir).await {
+                Err(error) if DiskFault::exhausted(&error).is_some() => {
+                    self.waited.update(|waited| waited + SHORTAGE_PAUSE);
+                    self.context.io.sleep(SHORTAGE_PAUSE).await;
+                }
+                entries => return entries.unwrap_or_default(),
+            }
+        }
+    }
+
+    /// Adds the files below `root` to `scanned`.
     async fn scan_root(&self, root: &Path, foreign: &mut BTreeSet<PathBuf>, scanned: &mut ScannedBytes) {
         let io = &self.context.io;
         let (yield_budget, mut dirs) = (YieldBudget::new(io), vec![root.to_owned()]);
@@ -96,7 +121,7 @@ impl FileScan {
             }
             let is_moving = is_top_level && parse_staging_name(name).is_some();
             let has_counted_segments = is_top_level && !foreign.contains(&dir);
-            for entry in io.read_dir(&dir).await.unwrap_or_default() {
+            for entry in self.list(&dir).await {
                 let (name, path) = (entry.name.as_str(), dir.join(&entry.name));
                 if name.starts_with(PENDING_DELETE_PREFIX) || name.starts_with(trash::PREFIX) {
                     continue;

@@ -13,6 +13,7 @@
 //! Invariants:
 //! - Records are deleted only as far as the usage would exceed the mark after all harmless remedies have finished.
 //! - An only copy of records is deleted only as far as the usage would exceed the mark without those partitions.
+//! - No copy is admitted before the other files have been measured.
 //! - Plans, the check during a move and the pause of a copy all use `LimitUsage::space_for_replicas`.
 //!
 //! A size limit covers everything in the data directories and the journal directory:
@@ -276,6 +277,8 @@ impl LimitUsage<'_> {
 
 /// A segment that may be deleted to keep disk usage within `--max-disk`.
 struct Candidate {
+    /// The latest time at which this segment or an earlier one received a batch. Deleting a segment deletes the earlier
+    /// ones too, so it must not seem older than they are, even if the clock has gone back.
     received_s: u32,
     bytes: u64,
     end_offset: i64,
@@ -318,8 +321,10 @@ impl MaxDiskEnforcer {
         states: &mut LimitStates,
         usages: &[ShardUsage],
         disks: &[Disk],
-        scanned: ScannedBytes,
+        scanned: Option<ScannedBytes>,
     ) -> Verdict {
+        let awaits_scan = self.limits_size() && scanned.is_none();
+        let scanned = scanned.unwrap_or_default();
         let limit = if let Some(MaxDisk::Bytes(limit)) = self.max_disk { limit } else { u64::MAX };
         let sum = |bytes: fn(&ShardUsage) -> u64| usages.iter().map(bytes).sum::<u64>();
         let reserve_bytes = sum(|usage| usage.reserve_bytes);
@@ -363,6 +368,9 @@ impl MaxDiskEnforcer {
             states.needs_details |= self.has_limit() && (state.is_short || usage.space_for_replicas() == 0);
             self.data_dirs_of(usage).into_iter().for_each(|number| self.restrict(&mut grants[number], usage, state));
         }
+        if awaits_scan {
+            grants.iter_mut().for_each(|grant| grant.copy_space = Some(0));
+        }
         let reasons = disks.iter().flat_map(|disk| {
             let reason = if disk.is_exhausted(true) { FullReason::Disk } else { FullReason::MaxDisk };
             disk.data_dirs.iter().map(move |number| (*number, reason))
@@ -371,8 +379,9 @@ impl MaxDiskEnforcer {
         stats.set_full(
             reasons.filter(|(number, _)| grants[*number].is_full && self.store.data_dirs.is_active(*number)).collect(),
         );
-        stats.is_copy_paused.set(i64::from(limits[0].paused_copy_batch > 0));
-        if limits[0].paused_copy_batch > 0 && states.pause_warnings.admit(self.context.io.now()).is_some() {
+        let is_copy_paused = limits[0].paused_copy_batch > 0 && !awaits_scan;
+        stats.is_copy_paused.set(i64::from(is_copy_paused));
+        if is_copy_paused && states.pause_warnings.admit(self.context.io.now()).is_some() {
             tracing::warn!(
                 "a reassignment or a mirror to this broker is paused, because its copy would make --max-disk delete \
                  records; delete topics or records, raise --max-disk, or cancel a reassignment with `corelog cluster \
@@ -616,9 +625,11 @@ impl MaxDiskEnforcer {
                 max_end = i64::MAX;
             }
             let segments = segments.filter(|segment| segment.end_offset <= max_end);
+            let mut received_s = 0;
             found.extend(segments.filter(|segment| segment.end_offset > state.pending_start_offset()).map(|segment| {
+                received_s = segment.received_s.max(received_s);
                 Candidate {
-                    received_s: segment.received_s,
+                    received_s,
                     bytes: segment.size,
                     end_offset: segment.end_offset,
                     log: log.clone(),

@@ -19,7 +19,7 @@ const MEMORY_BYTES: i64 = 256 << 20;
 const MAX_UNCHARGED_AT_REST: i64 = 12 << 20;
 /// The same during a request. A coordinator builds one step before it charges the result.
 const MAX_UNCHARGED_AT_PEAK: i64 = 32 << 20;
-/// The most that the code of the packaged program can add to the resident size. A test build has several times as much.
+/// The resident size of the packaged program's code, which reaches 32 MB in the soak. A test build has twice as much.
 const PACKAGED_PROGRAM_BYTES: i64 = 40 << 20;
 /// The CPU time that a task may use without yielding.
 const MAX_POLL: Duration = Duration::from_secs(1);

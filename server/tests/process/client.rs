@@ -73,6 +73,8 @@ impl Client {
                 Ok(0) => return Ok(None),
                 Ok(read) => self.arrived.extend_from_slice(&buffer[..read]),
                 Err(error) if error.kind() == io::ErrorKind::ConnectionReset => return Ok(None),
+                // The kernel does not restart a read that has a timeout.
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }

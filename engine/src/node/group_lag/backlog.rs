@@ -21,7 +21,7 @@ use crate::node::{Core, share_groups};
 const MAX_REPORTED_PARTITIONS: usize = 5_000;
 /// The most groups whose positions a report requests at once.
 const MAX_CONCURRENT_GROUPS: usize = 32;
-/// The most positions that those groups may have together, unless there is only one group.
+/// The most positions that a report requests at once, unless a single group has more.
 const MAX_CONCURRENT_POSITIONS: usize = 64_000;
 /// The memory to measure one reported partition and to encode its lag, in bytes.
 const REPORTED_PARTITION_BYTES: usize = 768;

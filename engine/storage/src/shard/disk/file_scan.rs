@@ -3,8 +3,8 @@
 //!
 //! A result is used until the next scan, and too high a value would delete records needlessly. The scan therefore
 //! leaves out the files that can be both large and short-lived: the segments of partitions, and everything that is
-//! being deleted. Too low a value would admit a replica that does not fit, so a scan never skips a directory for want of
-//! descriptors or memory.
+//! being deleted. Too low a value would admit a replica that does not fit, so a scan waits if descriptors or memory
+//! run out.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;

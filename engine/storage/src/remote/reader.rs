@@ -170,7 +170,9 @@ pub(crate) struct RemoteReader {
     /// the cache unread, or if it stops waiting for memory.
     wasted: RefCell<BTreeMap<Key, u32>>,
     failures: RefCell<BTreeMap<Key, Failures>>,
-    /// True if the last load that ended has failed.
+    /// True if the last load that ended has failed for another reason than a missing or corrupt object. No fetch then
+    /// waits longer for a repeated load. A missing object says nothing about the store, because a commit can delete an
+    /// object or a manifest during its load.
     is_failing: Cell<bool>,
     /// Lets one search at a time decompress a batch, because a producer can make the window large.
     decompression: FifoLock,
@@ -450,7 +452,7 @@ impl RemoteReader {
             {
                 error = wrong_store;
             }
-            self.is_failing.set(true);
+            self.is_failing.set(!error.kind.is_object_lost());
             self.wasted.borrow_mut().remove(&key);
             io.sleep_until(self.record_failure(key, began, error)).await;
         } else {

@@ -42,6 +42,24 @@ fn a_slow_consumer_advances_although_the_store_is_slower_than_its_fetch() {
     }
 }
 
+/// Retention deletes objects while their loads wait for memory, so a healthy store often reports a missing object.
+#[test]
+fn a_missing_object_of_another_topic_does_not_starve_a_slow_consumer() {
+    let tiered = old_and_live();
+    let other = tiered.create("other", 1, EVICTED).to_string();
+    tiered.produce("other", 0, &[1], 10);
+    tiered.await_eviction("other", 1);
+    let is_removed = |name: &str| name.contains(&other) && name.contains(".log.");
+    tiered.store.with_objects(Instant::default(), |all| all.retain(|name, _| !is_removed(name)));
+    tiered.store.set_mode(StoreMode::Slow(secs(1)));
+    assert_eq!(tiered.fetch(both()).0[1].end, None);
+    // The block expires unread, and the last load before the consumer's return fails.
+    tiered.broker.run_for(secs(90));
+    assert_eq!(tiered.fetch(fetch_request(&[("other", 0, 0)])).0[0].end, None);
+    tiered.broker.run_for(secs(20));
+    assert_eq!(tiered.fetch(both()).0[1].end, Some(3));
+}
+
 #[test]
 fn evicted_records_do_not_wait_for_min_bytes() {
     let request = FetchRequest { min_bytes: 1 << 20, max_wait_ms: 20_000, ..fetch_request(&[("old", 0, 0)]) };

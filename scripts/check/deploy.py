@@ -457,7 +457,7 @@ def check_image():
         "CORELOG_READY_FILE": "/var/lib/corelog/ready.json", "KAFKA_NAME-WITH.DASH": "1"})
     node.wait_for_log("bootstrap")
     time.sleep(1)
-    assert "RUNNING" not in node.log() and "name-with.dash" in node.log()
+    assert "RUNNING" not in node.log() and "KAFKA_NAME-WITH.DASH" in node.log()
     node.stop()
     passed("Kafka's start script passes every variable on, and reports no readiness while the node waits")
 

@@ -309,7 +309,7 @@ class Report:
                 yield f"{label}: the tail cache was only {share:.0%} full when the measurement began."
             share = self.median(case, name, "device_written_per_byte")
             if share is not None and share < MIN_DEVICE_WRITTEN_PER_BYTE:
-                yield f"{label}: only {share:.0%} of the bytes reached the disk during the measurement."
+                yield f"{label}: {share:.0%} of the bytes reached the disk during the measurement."
 
     def section(self, case):
         about = CASES[case]

@@ -47,11 +47,20 @@ run_steps_in_background() {
   (renice -n 19 -p "$BASHPID" >/dev/null; run_steps "$@") >"$STEP_DIR/$1.background" 2>&1 &
 }
 
+# Repeats the first 40 lines that each failed test has printed, since a CI service may keep only the end of a log.
+print_test_failures() {
+  find "$STEP_DIR" -name 'test-output.*' -exec awk '
+    /^---- .* ----$/ { left = 40 }
+    /^failures:$/ { left = 0 }
+    left-- > 0 { print substr($0, 1, 1000) }' {} +
+}
+
 # Waits for the background steps and prints a table of all steps. Succeeds only if every step passed.
 report() {
   local name seconds cpu result failed=0
   wait
   for name in "${STEPS[@]}"; do [ ! -f "$STEP_DIR/$name.background" ] || cat "$STEP_DIR/$name.background"; done
+  print_test_failures
   printf '\n%-18s %8s %12s  %s\n' step seconds 'CPU seconds' result
   for name in "${STEPS[@]}"; do
     seconds=- cpu=- result="FAILED (did not finish)"
@@ -69,9 +78,11 @@ test_unprivileged() {
   local status=0
   local runner="target.'cfg(unix)'.runner = ['scripts/lib/cpu-time.sh', '$PWD/scripts/check/unprivileged.sh']"
   local log=$STEP_DIR/cpu-time.$BASHPID
+  local output=$STEP_DIR/test-output.$BASHPID
   : >"$log"
+  # A pipeline would wait for every process that a failed test has left behind.
   CPU_TIME_LOG=$log RUSTC_WRAPPER=$PWD/scripts/lib/cpu-time.sh \
-    ${TEST_WRAPPER:+"$TEST_WRAPPER"} "$CARGO" test --config "$runner" "$@" || status=$?
+    ${TEST_WRAPPER:+"$TEST_WRAPPER"} "$CARGO" test --config "$runner" "$@" > >(tee -a "$output") 2>&1 || status=$?
   printf '\n%12s  %-14s %s\n' 'CPU seconds' activity package/target
   awk '{ sum[sprintf("%-14s %s", $3, $4)] += $1 + $2 } END { for (key in sum) printf "%12d  %s\n", sum[key], key }' \
     "$log" | sort -rn

@@ -91,7 +91,8 @@ impl Timeline<'_> {
     fn assert_age(&self, offset: usize, record: Option<usize>) {
         let lag = self.lag(offset);
         let truth_ms = record.map(|at| self.client.cluster.world.now().since(self.appended[at]).as_millis() as u64);
-        let is_right = truth_ms.map_or(lag.age_ms == 0, |ms| lag.age_ms.abs_diff(ms) <= (ms / 20).max(2_000));
+        let is_near = |ms: u64| lag.age_ms > 0 && lag.age_ms.abs_diff(ms) <= (ms / 20).max(2_000);
+        let is_right = truth_ms.map_or(lag.age_ms == 0, is_near);
         assert!(is_right && !lag.is_estimate, "offset {offset}: expected {truth_ms:?} ms, found {lag:?}");
     }
 
@@ -137,6 +138,21 @@ impl Timeline<'_> {
         assert_eq!(found.len(), 1, "{found:?}");
         found.remove(0)
     }
+}
+
+/// `corelog explain` takes an age of 0 to mean that a group has consumed every record.
+#[test]
+fn a_record_has_an_age_at_once_and_after_the_clock_goes_back() {
+    with_timeline(Topic::Kept, &[2], |timeline, _| {
+        let cluster = timeline.client.cluster;
+        for offset in 0..10 {
+            timeline.produce(&[offset as u64]);
+            timeline.assert_age(offset, Some(offset));
+            cluster.world.run_for(ms(100));
+        }
+        cluster.world.jump_wall_clock(cluster.brokers()[1].broker, -20_000);
+        assert_eq!([0, 10].map(|offset| timeline.lag(offset).age_ms), [1, 0]);
+    });
 }
 
 #[test]

@@ -502,7 +502,7 @@ pub struct PartitionLag {
     pub stable_end: i64,
     /// The high watermark.
     pub end: i64,
-    /// The time since the first unconsumed record was appended, in milliseconds; 0 if there is no such record.
+    /// The time since the first unconsumed record was appended, in milliseconds; 0 only if there is no such record.
     pub age_ms: u64,
     /// True if the error of `age_ms` may exceed both two seconds and 5 %.
     pub is_estimate: bool,

@@ -197,9 +197,11 @@ impl LagReader {
         }
         let log = log.borrow();
         let age = lag::record_age(&log, search.next, self.context.io.wall_clock_ms());
-        let (is_estimate, retention_ratio) =
-            (age.is_estimate || !is_complete, lag::retention_ratio(&log, search.next, age.ms));
-        Ok((PartitionLag { age_ms: age.ms, is_estimate, retention_ratio, ..lag }, progress))
+        // An age of 0 means that there is no record, but a new record's approximate append time can be in the future.
+        let age_ms = age.ms.max(1);
+        let is_estimate = age.is_estimate || !is_complete;
+        let retention_ratio = lag::retention_ratio(&log, search.next, age_ms);
+        Ok((PartitionLag { age_ms, is_estimate, retention_ratio, ..lag }, progress))
     }
 
     /// Moves `search` to the first record, or to at least `end` if there is none.

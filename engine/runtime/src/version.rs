@@ -47,11 +47,13 @@ impl Version {
     pub const V2: Version = Version(2);
     /// The version of release 0.3.0. The same page lists its additions.
     pub const V3: Version = Version(3);
+    /// The version after release 0.3.0. The same page lists its additions.
+    pub const V4: Version = Version(4);
 
     /// The oldest version that this build can read and write.
     pub const OLDEST: Version = Version::V1;
     /// The newest version of this build. A node uses it unless `corelog.version.max` names another.
-    pub const LATEST: Version = Version::V3;
+    pub const LATEST: Version = Version::V4;
     /// The newest version that a release has frozen.
     pub const RELEASED: Version = Version::V3;
 

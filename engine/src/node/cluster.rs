@@ -330,6 +330,17 @@ impl Core {
         self.send(from, Message::ControlReply(token, ControllerReply::Done(Ok(()))));
     }
 
+    /// Task that sends the shard's reports for partitions without a leader to the controller. Runs until the node stops.
+    pub(super) async fn send_log_ends(&self, shard: &Shard) {
+        loop {
+            for reports in shard.replication().next_log_ends().await.chunks(MAX_ISR_CHANGES_PER_REQUEST) {
+                if self.controller(ControllerRequest::ReportLogEnds(reports.to_vec())).await.is_none() {
+                    return;
+                }
+            }
+        }
+    }
+
     /// Task that sends the shard's pending ISR changes to the controller in batches. Runs until the node stops.
     pub(super) async fn send_isr_changes(&self, shard: &Shard) {
         let replication = shard.replication();

@@ -72,7 +72,9 @@ impl Core {
                     shard.run();
                     if self.config().cluster.is_some() {
                         let (core, shard) = (self.clone(), shard.clone());
-                        self.0.io.spawn(Class::Replication, async move { core.send_isr_changes(&shard).await });
+                        self.0.io.spawn(Class::Replication, async move {
+                            futures_lite::future::or(core.send_isr_changes(&shard), core.send_log_ends(&shard)).await
+                        });
                         if self.0.io.core() == 0 && self.config().max_disk.is_some() {
                             self.0.io.spawn(Class::Background, self.clone().revert_blocking_copies());
                         }

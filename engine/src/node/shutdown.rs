@@ -4,10 +4,14 @@
 //!    those handovers, and for a degraded broker to rejoin the ISRs that need it.
 //! 2. The broker stops its producers, and lets the followers copy the partitions that it still leads. Those have no
 //!    successor, for example because all their replicas are stopping, but the fencing may still give them a new leader.
-//! 3. The broker asks to be fenced. The controller refuses the requests of a fenced leader, so this cannot come earlier.
-//! 4. The broker waits until the other stopping brokers are fenced too. They need it as a follower and as a voter.
+//! 3. The broker tells the leaders of its other partitions that it is leaving, and waits until that fails no batch.
+//! 4. The broker asks to be fenced. The controller refuses the requests of a fenced leader, so this cannot come earlier.
+//! 5. The broker waits until the other stopping brokers are fenced too. They need it as a follower and as a voter.
+//! 6. The broker tells the leaders that it is exiting. Without a quorum it is still in their ISRs, so they stop their
+//!    producers, and it waits for their last records.
 //!
-//! Below level 3, the first step only waits for a degraded broker, and the second and fourth are omitted.
+//! Below level 4, steps 3 and 6 are omitted. Below level 3, so are steps 2 and 5, and step 1 only waits for a degraded
+//! broker.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -19,6 +23,8 @@ use engine_metadata::metadata::brokers::FenceReason;
 use engine_metadata::metadata::degraded::{BrokerCondition, MIN_COPIES};
 use engine_metadata::metadata::partitions::PartitionState;
 use engine_runtime::io::{Class, Instant};
+use engine_storage::shard::message::StopStep;
+use engine_storage::shard::replicas::STOP_NOTICE_TIMEOUT;
 use futures_lite::future::{or, pending};
 
 use super::core::Core;
@@ -37,7 +43,7 @@ const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of partitions named in the warning that stopping this broker will leave partitions under min ISR.
 const MAX_LISTED_PARTITIONS: usize = 10;
 
-/// Takes the four steps on the metadata core.
+/// Takes the steps on the metadata core.
 pub(super) async fn leave_cluster(core: &Core, member: &Member) {
     let io = core.io();
     let id = core.config().node_id;
@@ -67,6 +73,7 @@ pub(super) async fn leave_cluster(core: &Core, member: &Member) {
     if has_handovers {
         stop_producers(core, deadline.max(io.now() + MIN_FLUSH_TIME)).await;
     }
+    notify_leaders(core, member, StopStep::Leaving).await;
     warn_about_shutdown(&member.image(), id);
     if io.timeout(fencing_timeout, member.controlled_shutdown()).await.is_none() {
         tracing::warn!(
@@ -77,6 +84,29 @@ pub(super) async fn leave_cluster(core: &Core, member: &Member) {
         let is_last = |image: &MetadataImage| !image.has_stopping_broker();
         io.timeout_at(deadline, or(member.wait_for(is_last), announce_while_controller_responds(core, member))).await;
     }
+    notify_leaders(core, member, StopStep::Exiting).await;
+}
+
+async fn notify_leaders(core: &Core, member: &Member, step: StopStep) {
+    if !member.image().guards_clean_stops() {
+        return;
+    }
+    let notify = |shard| core.call(shard, async move |core| core.shard().replication().notify_leaders(step).await);
+    let count = async {
+        let mut partitions = 0;
+        for notified in Vec::from_iter((0..core.shards()).map(notify)) {
+            partitions += notified.await.unwrap_or(0);
+        }
+        if partitions > 0 && step == StopStep::Leaving {
+            tracing::warn!(
+                partitions,
+                "stopping without the confirmation of some leaders, which are down, unreachable or slow; producers \
+                 without idempotence may repeat the records that were in flight. Check the other nodes"
+            );
+        }
+    };
+    // A shard that hangs must not keep the broker from stopping.
+    core.io().timeout(STOP_NOTICE_TIMEOUT + MIN_FLUSH_TIME, count).await;
 }
 
 async fn announce_while_controller_responds(core: &Core, member: &Member) {

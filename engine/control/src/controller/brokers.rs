@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use engine_metadata::metadata::brokers::{Broker, BrokerStatus, FenceReason};
 use engine_metadata::metadata::degraded::BrokerCondition;
+use engine_metadata::metadata::elections::Contest;
 use engine_metadata::metadata::image::Topic;
 use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
 use engine_metadata::metadata::{MetadataImage, MetadataRecord, features};
@@ -177,7 +178,11 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
     }
     // The data may only be unmounted, so the last replica keeps its eligibility until the operator accepts the loss.
     let suspects = &registration.suspect_logs;
-    let is_missing = |partition| !is_intact || suspects.is_unknown(partition);
+    // After a restore, an older copy is expected.
+    let is_missing = |partition, state: &PartitionState| {
+        let has_disk = if state.contest == Some(Contest::Restored) { is_same } else { is_intact };
+        !has_disk || suspects.is_unknown(partition)
+    };
     if (!is_intact || suspects.relies_on_other_replicas)
         && !registration.is_disk_replaced
         && let last_replica_count @ 1.. = count_last_replicas(context, id, is_missing).await
@@ -240,7 +245,7 @@ pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(),
     if !image.is_fenced(id) || pending(context, image).await.contains(&id) {
         return invalid(format!("Broker {id} is still considered alive. Stop it and wait until it is fenced."));
     }
-    let last_replica_count = count_last_replicas(context, id, |_| true).await;
+    let last_replica_count = count_last_replicas(context, id, |_, _| true).await;
     if last_replica_count > 0 {
         return invalid(format!(
             "Broker {id} is the last replica with all records of {last_replica_count} partition(s). Restart it, run \
@@ -266,14 +271,21 @@ pub(super) fn set_condition(context: &mut Context<'_>, id: i32, incarnation: Uui
     }
 }
 
-/// Returns the number of partitions that match `filter` and whose only electable replica is on broker `id`.
-async fn count_last_replicas(context: &Context<'_>, id: i32, filter: impl Fn(PartitionId) -> bool) -> usize {
+/// Returns the number of partitions that match `filter`, and of which only broker `id` can have all records.
+async fn count_last_replicas(
+    context: &Context<'_>,
+    id: i32,
+    filter: impl Fn(PartitionId, &PartitionState) -> bool,
+) -> usize {
+    let is_last = |state: &PartitionState| {
+        state.electable().eq([id]) || state.contest == Some(Contest::Restored) && state.replicas == [id]
+    };
     let mut count = 0;
     for topic in context.image.topics.values() {
         context.yield_budget.spend(1 + topic.partitions.len() / PARTITIONS_PER_COST).await;
-        let last = (0..).zip(&topic.partitions).filter(|(_, state)| state.electable().eq([id]));
+        let last = (0..).zip(&topic.partitions).filter(|(_, state)| is_last(state));
         count +=
-            last.filter(|(partition, _)| filter(PartitionId { topic_id: topic.id, partition: *partition })).count();
+            last.filter(|&(partition, state)| filter(PartitionId { topic_id: topic.id, partition }, state)).count();
     }
     count
 }
@@ -293,6 +305,7 @@ pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTree
         }
         fencing.witnesses.get(&other).is_some_and(|witnesses| witnesses.contains(&member))
     };
+    let is_stopping = |id: i32| image.brokers.get(&id).is_some_and(|it| it.status.fence == Some(FenceReason::Stopping));
     let mut pending = BTreeSet::new();
     let changes = change_partitions(context, &image, image.topics.values(), |_, state, change| {
         let fenced = || state.isr.iter().copied().filter(|member| image.is_fenced(*member));
@@ -309,10 +322,13 @@ pub(super) async fn fence(context: &mut Context<'_>, fencing: &Fencing) -> BTree
         if witness.is_none() && has_pending_removal(&image, state) {
             pending.extend(fenced());
         }
-        (witness.is_some() || is_overdue).then(|| witness.into_iter().fold(change(), PartitionChange::remove_fenced))
+        let Some(witness) = witness else { return is_overdue.then(change) };
+        let change = change().remove_fenced(witness);
+        // A stopping broker that still leads has not handed over, so its followers may differ. After a crash, the
+        // comparison would delay every failover.
+        Some(if is_stopping(state.leader) { change.force_election(witness, |_| true) } else { change })
     });
     let changes = changes.await;
-    let is_stopping = |id: i32| image.brokers.get(&id).is_some_and(|it| it.status.fence == Some(FenceReason::Stopping));
     context.add_elections(changes, ForcedElectionReason::Shutdown, |before| {
         is_stopping(before.leader) && image.is_handover_due(before)
     });
@@ -330,7 +346,9 @@ pub(super) async fn unfence(context: &mut Context<'_>, brokers: &BTreeSet<i32>) 
     let image = set_fences(context, &returning);
     let is_returning = |member: &i32| returning.contains(&(*member, None));
     let changes = change_partitions(context, &image, image.topics.values(), |_, state, change| {
-        state.electable().find(is_returning)?;
+        if state.contest != Some(Contest::Restored) {
+            state.electable().find(is_returning)?;
+        }
         let member = state.replicas.iter().copied().find(|member| state.isr.contains(member) && is_returning(member));
         Some(member.into_iter().fold(change(), PartitionChange::remove_fenced))
     });

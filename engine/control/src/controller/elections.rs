@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use engine_metadata::metadata::elections::Contest;
 use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
 use engine_metadata::metadata::{MetadataImage, MetadataRecord};
 use wire::protocol::{ApiError, ErrorCode, Uuid};
@@ -35,7 +36,7 @@ pub struct Reassignment {
 pub enum ElectionType {
     /// Elects the first replica of the assignment.
     Preferred,
-    /// Elects any unfenced replica, even one that is out of sync, if the partition has no leader.
+    /// Elects the unfenced replica with the newest log, even if it is out of sync, if the partition has no leader.
     Unclean,
 }
 
@@ -155,7 +156,7 @@ async fn elect_preferred(context: &mut Context<'_>, is_selected: impl Fn(i32) ->
 
 /// Performs two automatic repairs on partitions:
 /// - Runs an unclean election for each leaderless partition whose topic allows it, unless a clean election is
-///   overdue. See rule R22 in `engine/docs/replication.md`.
+///   overdue or the partition waits for its replicas after a restore. See rule R22 in `engine/docs/replication.md`.
 /// - Adds replicas to internal topics, and to the schema registry's, if they were created with too few brokers.
 pub(super) async fn maintain_partitions(context: &mut Context<'_>) {
     let (image, settings) = (context.image, context.settings);
@@ -170,7 +171,8 @@ pub(super) async fn maintain_partitions(context: &mut Context<'_>) {
         }
         let changes = change_partitions(context, image, [topic], |id, state, change| {
             if state.leader == NO_LEADER {
-                let is_due = allows_unclean && needs_unclean_election(image, state);
+                let is_due =
+                    allows_unclean && needs_unclean_election(image, state) && state.contest != Some(Contest::Restored);
                 return is_due.then(|| change().with_unclean_leader())?;
             }
             let missing = factor.checked_sub(state.replicas.len()).filter(|_| !state.is_being_reassigned())?;
@@ -187,7 +189,7 @@ pub(super) async fn maintain_partitions(context: &mut Context<'_>) {
 /// replica is the successor already.
 ///
 /// A preferred election requires the preferred replica to be unfenced, not drained and in the ISR. An unclean election
-/// picks the highest mark, or else any unfenced replica. See rules R16 and R22 in `engine/docs/replication.md`.
+/// picks [`MetadataImage::unclean_winner`]. See rules R16 and R22 in `engine/docs/replication.md`.
 ///
 /// # Errors
 /// ELECTION_NOT_NEEDED if the partition already has a suitable leader. Also fails if the partition is unknown or no

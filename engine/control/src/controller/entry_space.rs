@@ -14,6 +14,10 @@ const FIXED_RECORD_BYTES: usize = 76;
 const NOMINATION_BYTES: usize = 29;
 /// The encoded size of the record that follows for a partition with marks, without the marks.
 const MARKS_BYTES: usize = 29;
+/// An upper bound on the encoded size of an `Election` record, without its share for each replica.
+const ELECTION_BYTES: usize = 36;
+/// The encoded size of one replica's report and candidacy.
+const ELECTION_BYTES_PER_REPLICA: usize = 36;
 
 /// The space left for one request's partition records.
 pub(super) struct EntrySpace {
@@ -34,7 +38,10 @@ impl EntrySpace {
         // A replica that is being added may not have its slot yet.
         let slot_bytes = (slots.len() + adding.len()) * size_of::<(i32, u32)>();
         let mark_bytes = if marks.is_empty() { 0 } else { MARKS_BYTES + size_of_val(&marks[..]) };
-        let fixed_bytes = FIXED_RECORD_BYTES + state.successor.map_or(0, |_| NOMINATION_BYTES) + mark_bytes;
+        let mut fixed_bytes = FIXED_RECORD_BYTES + state.successor.map_or(0, |_| NOMINATION_BYTES) + mark_bytes;
+        if state.has_election_record() {
+            fixed_bytes += ELECTION_BYTES + replicas.len() * ELECTION_BYTES_PER_REPLICA;
+        }
         self.has_overflowed.set(self.bytes.get() == 0);
         self.bytes.update(|bytes| bytes.saturating_sub(fixed_bytes + ids * size_of::<i32>() + slot_bytes));
         !self.has_overflowed()

@@ -1,7 +1,7 @@
 //! Limits the number and the duration of handovers (handover H7).
 //!
-//! A leader shows progress with each ISR change of a partition that has a successor: the final request, a shrink, or
-//! a repetition of the ISR while its followers catch up. The timer belongs to the leader's broker and not to a
+//! A leader shows that it works with each ISR change of a partition that has a successor: the final request, a shrink,
+//! or a repetition of the ISR while it waits for its followers. The timer belongs to the leader's broker and not to a
 //! partition, because the partitions share that broker's links, and one may have to wait for the others.
 
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ use super::operations::steps;
 /// The controller starts no further handover of a leader that has this many. Those of an operator's elections and of
 /// reassignments count, but always start.
 pub(super) const MAX_NOMINATIONS_PER_LEADER: usize = 1_000;
-/// The time without progress after which the controller ends the handovers of a broker.
+/// The time without an ISR change after which the controller ends the handovers of a broker.
 pub const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The number of elections that have replaced a running leader without its request, by that leader and the reason.
@@ -39,7 +39,7 @@ impl NominationLimit {
     }
 }
 
-/// The active controller's record of when each broker with handovers last made progress.
+/// The active controller's record of when each broker with handovers last changed an ISR.
 #[derive(Default)]
 pub(crate) struct HandoverTimers(BTreeMap<i32, Timer>);
 
@@ -73,7 +73,7 @@ impl HandoverTimers {
     }
 }
 
-/// Ends the handovers of `leader`, which has made no progress.
+/// Ends the handovers of `leader`, which is silent: it hangs, or cannot reach the controller.
 ///
 /// If the broker is demoted, all its leaderships move, including those that the limit has kept from a nomination.
 /// Otherwise only a reassignment that removes the leader justifies a loss. A preferred election is cancelled, and so is
@@ -94,8 +94,13 @@ pub(super) async fn expire(context: &mut Context<'_>, leader: i32) {
             }
             let must_move = image.is_handover_required(state);
             match state.successor {
-                None => Some(change().with_leader(successors.choose(image, state, image.demotion(leader), |_| true)?)),
-                Some(member) if must_move && !image.is_fenced(member) => Some(change().with_leader(member)),
+                None => {
+                    let member = successors.choose(image, state, image.demotion(leader), |_| true)?;
+                    Some(change().force_election(member, |_| true))
+                }
+                Some(member) if must_move && !image.is_fenced(member) => {
+                    Some(change().force_election(member, |_| true))
+                }
                 Some(_) => Some(change().without_successor()),
             }
         });

@@ -75,12 +75,18 @@ fn next_state(image: &MetadataImage, id: PartitionId, change: &IsrChange) -> Res
         return Err(error);
     }
     let next = PartitionChange::new(image, state, image.min_insync_replicas(topic));
+    let can_lead = |member| state.isr.contains(&member) && !image.is_fenced(member) || state.can_lead_from_elr(member);
     let next = match change.successor() {
-        Some(member) if state.isr.contains(&member) && !image.is_fenced(member) => next.with_leader(member),
-        // Relaxed E6: a marked replica may miss acknowledged records.
-        Some(member) if state.mark(member).is_some() => return Err(ErrorCode::IneligibleReplica),
-        Some(member) if state.elr.contains(&member) => next.with_isr(vec![member]).with_leader(member),
+        Some(member) if can_lead(member) => next.force_election(member, |it| isr.contains(&it)),
         Some(_) => return Err(ErrorCode::IneligibleReplica),
+        None if change.flags_stale_elr => next.with_isr(isr).with_stale_elr(),
+        // Handover H11: the leader cancels an optional handover by repeating the ISR.
+        None if isr.len() == state.isr.len()
+            && isr.iter().all(|member| state.isr.contains(member))
+            && !image.is_handover_required(state) =>
+        {
+            next.with_isr(isr).without_successor()
+        }
         None => next.with_isr(isr),
     };
     Ok(next.build().expect("an accepted ISR change bumps the partition epoch"))

@@ -8,6 +8,7 @@ pub mod acls;
 pub mod alter;
 pub mod balancer;
 pub mod brokers;
+pub mod contests;
 pub mod describe;
 pub mod elections;
 mod entry_space;
@@ -79,7 +80,8 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Adds partition records. From level 3, a new leader counts as forced if the previous state passes `is_forced`.
+    /// Adds partition records. From level 3, a new leader or a contest counts as forced if the previous state passes
+    /// `is_forced`.
     fn add_elections(
         &mut self,
         records: Vec<MetadataRecord>,
@@ -89,7 +91,8 @@ impl Context<'_> {
         for record in &records {
             if let MetadataRecord::Partition { topic_id, partition, state } = record
                 && let Some(before) = self.image.partition(*topic_id, *partition)
-                && ![before.leader, NO_LEADER].contains(&state.leader)
+                && state.leader != before.leader
+                && (state.leader != NO_LEADER || state.contest.is_some())
                 && is_forced(before)
                 && self.image.has_handovers()
             {
@@ -276,6 +279,14 @@ impl Controller {
             }
             ControllerRequest::ExpireHandovers(leader) => {
                 handovers::expire(&mut context, *leader).await;
+                ControllerReply::Done(Ok(()))
+            }
+            ControllerRequest::ReportLogEnds(reports) => {
+                contests::store_reports(&mut context, reports).await;
+                ControllerReply::Done(Ok(()))
+            }
+            ControllerRequest::ExpireContests => {
+                contests::expire(&mut context).await;
                 ControllerReply::Done(Ok(()))
             }
             ControllerRequest::RestoreVote(id, voter) => {

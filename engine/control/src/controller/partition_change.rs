@@ -8,11 +8,11 @@
 //!
 //! `engine/docs/replication.md` specifies this behavior. Its rules R13 to R16 cover fencing, registration, the ELR and
 //! elections. R22 covers unclean elections, and R23 the delayed removal of fenced brokers from an ISR. The rules
-//! E4 to E6 cover the marks of relaxed partitions.
-
-use std::cmp::Reverse;
+//! E4 to E6 cover the marks of relaxed partitions, G3 and G4 a stale ELR, and N1 to N5 the comparison of logs.
 
 use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::elections::{Contest, LogEndReport};
+use engine_metadata::metadata::handovers::Demotion;
 use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
 
 /// Returns true if the ISR has both fenced and unfenced members, which means that the fenced ones are waiting to be
@@ -26,14 +26,42 @@ pub(super) fn has_pending_removal(image: &MetadataImage, state: &PartitionState)
 }
 
 /// Returns true if the partition's leader does not yet reflect which brokers are fenced. Either it has a leader although
-/// its whole ISR is fenced, or it has none although a clean election has a winner.
+/// its whole ISR is fenced, or it has none although an election that is due has a winner.
 ///
 /// This state exists only between the entries of one change. See rule R25 in `engine/docs/replication.md`.
 pub(super) fn is_election_overdue(image: &MetadataImage, state: &PartitionState) -> bool {
     match state.leader {
-        NO_LEADER => clean_winner(image, state).is_some(),
+        NO_LEADER => winner(image, state).is_some(),
         _ => state.isr.iter().all(|member| image.is_fenced(*member)),
     }
+}
+
+/// Returns the replica that leads next without an operator's choice, or `None` if the partition must wait.
+fn winner(image: &MetadataImage, state: &PartitionState) -> Option<i32> {
+    match &state.contest {
+        None => clean_winner(image, state),
+        Some(Contest::Forced(candidates)) => {
+            let running = Vec::from_iter(candidates.iter().copied().filter(|it| can_lead_at_once(image, state, *it)));
+            match running[..] {
+                [] => clean_winner(image, state),
+                [only] => Some(only),
+                _ => newest_of_all(image, state, &running),
+            }
+        }
+        Some(Contest::Restored) => newest_of_all(image, state, &state.replicas),
+    }
+}
+
+/// Returns true if `replica` is unfenced, and can win a clean election without a comparison.
+fn can_lead_at_once(image: &MetadataImage, state: &PartitionState, replica: i32) -> bool {
+    !image.is_fenced(replica) && (state.isr.contains(&replica) || state.can_lead_from_elr(replica))
+}
+
+/// Returns the candidate with the newest log, if all `candidates` have reported, and a replica with that log is unfenced.
+fn newest_of_all(image: &MetadataImage, state: &PartitionState, candidates: &[i32]) -> Option<i32> {
+    let newest = image.newest_replica(state, |it| candidates.contains(&it))?;
+    let newest_end = image.log_end(state, newest)?;
+    candidates.iter().all(|it| image.log_end(state, *it).is_some_and(|end| end <= newest_end)).then_some(newest)
 }
 
 /// Returns the replica that a clean election chooses (replication R16, relaxed E5). The candidates are, in this order:
@@ -43,7 +71,8 @@ pub(super) fn is_election_overdue(image: &MetadataImage, state: &PartitionState)
 /// 3. The replica with the highest mark, once all electable replicas are marked and unfenced. Until then, an absent
 ///    replica may have the only copy of an acknowledged record.
 ///
-/// A demoted broker comes last among equals.
+/// A demoted broker comes last among equals. A stale ELR waits for the ISR. If marks have emptied the ISR, the newest
+/// log of all ELR members wins, because the last leader may have crashed before a flush (stopping G4).
 fn clean_winner(image: &MetadataImage, state: &PartitionState) -> Option<i32> {
     let first_unmarked = |members: &[i32]| {
         let candidates = state.replicas.iter().copied().filter(|it| members.contains(it) && state.mark(*it).is_none());
@@ -52,19 +81,16 @@ fn clean_winner(image: &MetadataImage, state: &PartitionState) -> Option<i32> {
     if planted!(ElrNeverElected) {
         return first_unmarked(&state.isr);
     }
+    if state.has_stale_elr {
+        return if state.isr.is_empty() { newest_of_all(image, state, &state.elr) } else { first_unmarked(&state.isr) };
+    }
     let mut are_all_present = state.electable().all(|replica| !image.is_fenced(replica));
     if planted!(FirstMarkLeads) {
         are_all_present = true;
     }
     first_unmarked(&state.isr)
         .or_else(|| first_unmarked(&state.elr))
-        .or_else(|| highest_mark(image, state).filter(|_| are_all_present))
-}
-
-/// Returns the unfenced ELR member with the highest mark.
-fn highest_mark(image: &MetadataImage, state: &PartitionState) -> Option<i32> {
-    let present = state.replicas.iter().copied().filter(|it| state.elr.contains(it) && !image.is_fenced(*it));
-    present.filter(|it| state.mark(*it).is_some()).min_by_key(|it| (Reverse(state.mark(*it)), image.is_demoted(*it)))
+        .or_else(|| image.highest_mark(state).filter(|_| are_all_present))
 }
 
 /// Returns true if `replica` stays in the ELR whatever the size of the ISR. That holds for a marked replica while the
@@ -79,7 +105,9 @@ pub(super) fn needs_unclean_election(image: &MetadataImage, state: &PartitionSta
     if planted!(UncleanIfLeaderless) {
         return state.leader == NO_LEADER;
     }
-    state.leader == NO_LEADER && !is_election_overdue(image, state)
+    state.leader == NO_LEADER
+        && !is_election_overdue(image, state)
+        && !matches!(state.contest, Some(Contest::Forced(_)))
 }
 
 /// A builder for a partition's next state: its replicas, ISR, eligible leader replicas, leader and epochs.
@@ -129,7 +157,51 @@ impl<'a> PartitionChange<'a> {
         if planted!(EmptyLastIsrStays) && self.after.isr == [broker] {
             return self;
         }
+        // The records that the ELR lacks are gone with the last ISR member, so nothing is left to wait for (stopping G3).
+        self.after.has_stale_elr &= self.after.isr != [broker];
         self.after.isr.retain(|member| *member != broker);
+        self
+    }
+
+    /// Records that the ELR lacks records with `acks=1`, unless the ISR has its minimum size (stopping G3).
+    pub(super) fn with_stale_elr(mut self) -> PartitionChange<'a> {
+        self.after.has_stale_elr = true;
+        self
+    }
+
+    /// Stores a replica's report, in place of an earlier one of its broker (election N1).
+    pub(super) fn with_report(mut self, report: LogEndReport) -> PartitionChange<'a> {
+        self.after.log_ends.retain(|it| it.broker != report.broker);
+        self.after.log_ends.push(report);
+        self.after.log_ends.sort_unstable_by_key(|it| it.broker);
+        self
+    }
+
+    /// Replaces a running leader without a handover. The newest log wins among the other replicas that can lead at once
+    /// and pass `is_allowed` (election N4). `preferred` must be one of them, and wins below level 4.
+    pub(super) fn force_election(mut self, preferred: i32, is_allowed: impl Fn(i32) -> bool) -> PartitionChange<'a> {
+        let is_candidate =
+            |it: &i32| *it != self.before.leader && is_allowed(*it) && can_lead_at_once(self.image, self.before, *it);
+        let mut candidates = vec![preferred];
+        if self.image.compares_logs() {
+            candidates.extend(self.before.replicas.iter().copied().filter(is_candidate).filter(|it| *it != preferred));
+        }
+        if planted!(ForcedElectionAsksNobody) {
+            candidates.truncate(1);
+        }
+        self.after.leader = NO_LEADER;
+        self.after.contest = Some(Contest::Forced(candidates));
+        self
+    }
+
+    /// Ends the wait of a forced election. The newest log among the reports wins, or else the first candidate.
+    pub(super) fn without_silent_candidates(mut self) -> PartitionChange<'a> {
+        let PartitionChange { image, before, .. } = self;
+        if let Some(Contest::Forced(candidates)) = &mut self.after.contest {
+            candidates.retain(|it| can_lead_at_once(image, before, *it));
+            let newest = image.newest_replica(before, |it| candidates.contains(&it));
+            *candidates = newest.or(candidates.first().copied()).into_iter().collect();
+        }
         self
     }
 
@@ -148,7 +220,7 @@ impl<'a> PartitionChange<'a> {
         self
     }
 
-    /// Moves `broker` to the end of the replica list, so that an unclean election picks it last.
+    /// Moves `broker` to the end of the replica list, so that an unclean election picks it last among equals.
     pub(super) fn put_last(mut self, broker: i32) -> PartitionChange<'a> {
         self.after.replicas.sort_by_key(|replica| *replica == broker);
         self
@@ -189,33 +261,46 @@ impl<'a> PartitionChange<'a> {
         self
     }
 
-    /// Returns true if the previous leader still leads, and can take part in a handover.
+    /// Returns true if the previous leader still leads, or a contest has chosen the leader.
+    fn keeps_leader(&self) -> bool {
+        self.after.leader == self.before.leader || self.before.contest.is_some()
+    }
+
+    /// Returns true if the leader stays for now, and can take part in a handover.
     fn can_hand_over(&self) -> bool {
         if planted!(PlannedElectionIsDirect) {
             return false;
         }
         let leader = self.after.leader;
-        let is_running =
-            leader == self.before.leader && self.after.isr.contains(&leader) && !self.image.is_fenced(leader);
+        let is_running = self.keeps_leader() && self.after.isr.contains(&leader) && !self.image.is_fenced(leader);
         is_running && self.image.has_handovers()
     }
 
-    /// Holds an unclean election, whose winner becomes the only ISR member. Returns `None` if all replicas are fenced.
-    ///
-    /// The highest mark that is present wins. That replica has every committed record, so the election is recorded as a
-    /// clean one (relaxed E5). Otherwise the first unfenced replica wins, and the ELR is cleared (replication R22).
+    /// Holds an unclean election, whose winner becomes the only ISR member. Returns `None` if it has no
+    /// [winner](MetadataImage::unclean_winner).
     pub(super) fn with_unclean_leader(mut self) -> Option<PartitionChange<'a>> {
-        if let Some(marked) = highest_mark(self.image, self.before) {
-            return Some(self.with_isr(vec![marked]).with_leader(marked));
-        }
-        let replica = self.before.replicas.iter().copied().find(|replica| !self.image.is_fenced(*replica))?;
-        (self.after.isr, self.after.leader) = (vec![replica], replica);
-        self.complete.clear();
-        if planted!(UncleanUnmarked) {
-            return Some(self);
-        }
-        self.after.unclean_epoch = self.before.leader_epoch + 1;
+        self.install(self.image.unclean_winner(self.before)?);
         Some(self)
+    }
+
+    /// Makes `winner` the leader. A winner from outside the ISR becomes the whole ISR.
+    ///
+    /// An ELR member has every committed record, so its election is recorded as a clean one (relaxed E5, stopping G4).
+    /// Any other winner clears the ELR (replication R22).
+    fn install(&mut self, winner: i32) {
+        self.after.leader = winner;
+        self.after.contest = None;
+        if self.after.isr.contains(&winner) {
+            return;
+        }
+        self.after.isr = vec![winner];
+        if !self.complete.contains(&winner) {
+            self.complete.clear();
+            if planted!(UncleanUnmarked) {
+                return;
+            }
+            self.after.unclean_epoch = self.before.leader_epoch + 1;
+        }
     }
 
     /// Starts a reassignment to the replicas in `target`, in that order. Replaces any reassignment in progress.
@@ -308,7 +393,11 @@ impl<'a> PartitionChange<'a> {
 
     /// Derives the ELR, leader and epochs and returns the new state, or `None` if nothing changed.
     pub(super) fn build(mut self) -> Option<PartitionState> {
-        if self.is_reassignment_done() {
+        // A contest comes first, because the reassignment may remove the replica with the newest log.
+        if self.after.contest.is_some() {
+            self.elect();
+        }
+        if self.after.contest.is_none() && self.is_reassignment_done() {
             self.complete_reassignment();
         }
         self.after.keeps_min_isr &= !self.after.adding.is_empty();
@@ -319,6 +408,8 @@ impl<'a> PartitionChange<'a> {
         }
         self.after.elr = self.elr();
         self.after.marks.retain(|(member, _)| self.after.elr.contains(member));
+        self.after.log_ends.retain(|it| self.after.leader == NO_LEADER && self.after.replicas.contains(&it.broker));
+        self.after.has_stale_elr &= self.is_isr_short();
         self.after.successor = self.successor();
         let PartitionChange { image, before, mut after, is_new_epoch_due, .. } = self;
         let is_clean = after.unclean_epoch == before.unclean_epoch;
@@ -343,14 +434,20 @@ impl<'a> PartitionChange<'a> {
             .then(|| PartitionState { partition_epoch: before.partition_epoch + 1, ..after })
     }
 
+    /// Returns true if the ISR is below its minimum size, or will be once its stopping members have left.
+    fn is_isr_short(&self) -> bool {
+        let staying = self.after.isr.iter().filter(|member| self.image.demotion(**member) != Demotion::Stopping);
+        staying.count() < self.after.effective_min_isr(self.min_insync_replicas)
+    }
+
     /// Returns the successor in the new state (handover H6). The leader pauses its producers for as long as it has one.
     ///
     /// If the successor of a demoted leader is fenced or leaves the ISR, another member replaces it at once. Producers
     /// that resumed between two nominations would add the backlog of their pause to the next target. A demoted member
     /// may be cut off, so only `move_leaders`, which knows that, can nominate one.
     fn successor(&self) -> Option<i32> {
-        let PartitionChange { image, before, after, .. } = self;
-        let successor = after.successor.filter(|_| after.leader == before.leader)?;
+        let PartitionChange { image, after, .. } = self;
+        let successor = after.successor.filter(|_| self.keeps_leader())?;
         if successor != after.leader && after.isr.contains(&successor) && !image.is_fenced(successor) {
             return Some(successor);
         }
@@ -374,23 +471,26 @@ impl<'a> PartitionChange<'a> {
         self.after.replicas.iter().copied().filter(is_out).filter(is_eligible).collect()
     }
 
-    /// Elects the witness, or else the [`clean_winner`]. A winner from the ELR becomes the whole ISR.
+    /// Elects the witness, or else the [`winner`]. A contest ignores the witness.
     fn elect(&mut self) {
         self.after.leader = NO_LEADER;
         self.after.elr = self.elr();
-        let Some(mut winner) = self.witness.or_else(|| clean_winner(self.image, &self.after)) else { return };
+        let witness = if self.after.contest.is_none() { self.witness } else { None };
+        let Some(mut winner) = witness.or_else(|| winner(self.image, &self.after)) else {
+            // A forced election without a running candidate has become an ordinary wait for a replica.
+            let is_running = |it: &i32| can_lead_at_once(self.image, &self.after, *it);
+            if matches!(&self.after.contest, Some(Contest::Forced(candidates)) if !candidates.iter().any(is_running)) {
+                self.after.contest = None;
+            }
+            return;
+        };
         if planted!(UncleanDespiteElr)
             && !self.after.isr.contains(&winner)
             && let Some(replica) = self.after.replicas.iter().copied().find(|it| !self.image.is_fenced(*it))
             && !self.after.elr.contains(&replica)
         {
             winner = replica;
-            self.complete.clear();
-            self.after.unclean_epoch = self.before.leader_epoch + 1;
         }
-        self.after.leader = winner;
-        if !self.after.isr.contains(&winner) {
-            self.after.isr = vec![winner];
-        }
+        self.install(winner);
     }
 }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use engine_metadata::metadata::acls::{AclBinding, AclFilter};
 use engine_metadata::metadata::brokers::{Broker, Voter};
 use engine_metadata::metadata::degraded::BrokerCondition;
+use engine_metadata::metadata::elections::LogEndReport;
 use engine_metadata::metadata::mirrors::PartitionUpdate;
 use engine_metadata::metadata::partitions::IsrChange;
 use engine_metadata::metadata::scram::Secret;
@@ -119,9 +120,13 @@ pub enum ControllerRequest {
     /// Moves leaderships away from the demoted brokers, and from the given ones, whose data may reach no follower. Only
     /// the active controller itself makes this request.
     RelieveLeaders(BTreeSet<i32>),
-    /// Forces or cancels the handovers of the given broker, which has made no progress. Only the active controller
-    /// itself makes this request.
+    /// Forces or cancels the handovers of the given broker, which is silent. Only the active controller itself makes
+    /// this request.
     ExpireHandovers(i32),
+    /// Stores one broker's reports for partitions that have no leader, each with the leader epoch that the broker saw.
+    ReportLogEnds(Vec<(PartitionId, i32, LogEndReport)>),
+    /// Holds the forced elections that still wait for reports. Only the active controller itself makes this request.
+    ExpireContests,
     /// Takes the next step towards a vote for the given node and its current disk: removes the vote of the node's
     /// previous disk, or else adds the new one.
     RestoreVote(i32, Voter),
@@ -241,6 +246,10 @@ variants!(ControllerRequest {
     40 => ReserveSchemaIds { topic_id, end },
     #[since(V3)]
     41 => ExpireHandovers(leader),
+    #[since(V4)]
+    42 => ReportLogEnds(reports),
+    #[since(V4)]
+    43 => ExpireContests,
 });
 
 /// A topic to create.
@@ -518,6 +527,8 @@ impl ControllerRequest {
             | ControllerRequest::ReserveSchemaIds { .. }
             | ControllerRequest::RelieveLeaders(_)
             | ControllerRequest::ExpireHandovers(_)
+            | ControllerRequest::ReportLogEnds(_)
+            | ControllerRequest::ExpireContests
             | ControllerRequest::UpdateMirroredPartitions(_)
             | ControllerRequest::MaintainPartitions
             | ControllerRequest::Operate(_)

@@ -52,7 +52,7 @@ impl Cluster {
             let state = image.partition(id.topic_id, id.partition).expect("a nominated partition exists");
             let PartitionState { leader, leader_epoch, partition_epoch, successor, .. } = *state;
             let isr = Vec::from_iter(successor.map(|member| (member, Uuid::ZERO)));
-            (id, IsrChange { leader, leader_epoch, partition_epoch, isr })
+            (id, IsrChange { leader, leader_epoch, partition_epoch, isr, flags_stale_elr: false })
         }));
         if !changes.is_empty() && !self.are_leaders_stalled {
             self.decide(ControllerRequest::AlterPartitions(changes));

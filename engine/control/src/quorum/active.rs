@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_metadata::metadata::elections::Contest;
 use engine_metadata::metadata::records::encode_all;
 use engine_metadata::metadata::{MetadataDelta, MetadataImage, MetadataRecord};
 use engine_runtime::io::{Instant, Io, YieldBudget};
@@ -22,6 +23,7 @@ use super::message::SnapshotPart;
 use super::storage::raft_log::MAX_ENTRY_BYTES;
 use super::{QuorumError, decode_records};
 use crate::controller::brokers::Registration;
+use crate::controller::contests::CONTEST_TIMEOUT;
 use crate::controller::handovers::{HANDOVER_TIMEOUT, HandoverTimers};
 use crate::controller::returning::ReturningBrokers;
 use crate::controller::sessions::{Admission, Sessions};
@@ -84,6 +86,8 @@ pub(super) struct QuorumController {
     /// The next field, `rebalance_at`, is the due time of [`ControllerRequest::RebalanceLeaders`].
     maintenance_at: Option<Instant>,
     rebalance_at: Option<Instant>,
+    /// When the forced elections stop waiting for reports, if there may be any.
+    contests_end_at: Option<Instant>,
     returning: ReturningBrokers,
     handovers: HandoverTimers,
     pub slow_brokers: SlowBrokerDetector,
@@ -113,6 +117,7 @@ impl QuorumController {
             waiting: Vec::new(),
             maintenance_at: None,
             rebalance_at: None,
+            contests_end_at: None,
             returning: ReturningBrokers::default(),
             handovers: HandoverTimers::default(),
             slow_brokers: SlowBrokerDetector::default(),
@@ -183,6 +188,9 @@ impl QuorumController {
                 None => apply(&mut self.controller, index, data)?,
             };
             records.iter().for_each(|record| self.delta.add_record(record));
+            if records.iter().any(opens_forced_contest) {
+                self.contests_end_at = Some(self.io.now() + CONTEST_TIMEOUT);
+            }
             self.applied_term = term;
         }
         Ok(())
@@ -237,6 +245,7 @@ impl QuorumController {
             // controller.
             (self.queued, self.waiting, self.proposed) = Default::default();
             self.handovers = HandoverTimers::default();
+            self.contests_end_at = Some(self.io.now() + CONTEST_TIMEOUT);
             (self.maintenance_at, self.rebalance_at) =
                 (Some(self.io.now() + self.sessions.timing().lease), self.next_rebalance());
             match term {
@@ -350,6 +359,10 @@ impl QuorumController {
             let reply = self.add(draft, &ControllerRequest::MaintainPartitions).await;
             self.maintenance_at = reply.is_none().then_some(now);
         }
+        if draft.data.is_empty() && self.contests_end_at.take_if(|at| *at <= now).is_some() {
+            let reply = self.add(draft, &ControllerRequest::ExpireContests).await;
+            self.contests_end_at = reply.is_none().then_some(now);
+        }
         if self.rebalance_at.is_some_and(|at| at <= now) {
             let before = draft.data.len();
             self.add(draft, &ControllerRequest::RebalanceLeaders).await;
@@ -360,14 +373,14 @@ impl QuorumController {
         self.restore_leaders(draft).await;
     }
 
-    /// Ends the handovers of a broker that has made no progress. Nominates the next successors of a stopping broker in
+    /// Ends the handovers of a broker that is silent. Nominates the next successors of a stopping broker in
     /// the entry that completes its previous handovers.
     async fn supervise_handovers(&mut self, draft: &mut Draft, now: Instant) {
         if let Some(leader) = self.handovers.poll(now, draft.controller.image()) {
             tracing::warn!(
                 broker = leader,
                 partitions = draft.controller.image().nominations.count(leader),
-                "a handover of leaderships has made no progress for {HANDOVER_TIMEOUT:?}; cancelling the optional moves \
+                "a broker has not reported on its handovers for {HANDOVER_TIMEOUT:?}; cancelling the optional moves \
                  and forcing the others. Check the disk and the network of that broker"
             );
             self.add(draft, &ControllerRequest::ExpireHandovers(leader)).await;
@@ -472,6 +485,10 @@ impl QuorumController {
         draft.controller = after;
         reply
     }
+}
+
+fn opens_forced_contest(record: &MetadataRecord) -> bool {
+    matches!(record, MetadataRecord::Election { contest: Some(Contest::Forced(_)), log_ends, .. } if log_ends.is_empty())
 }
 
 /// Decodes the metadata log entry `data`, applies its records to `controller`, and returns them.

@@ -140,7 +140,9 @@ impl PeerMessage for Message {
 /// size is limited.
 pub(super) fn request_class(request: &ControllerRequest) -> TrafficClass {
     match request {
-        ControllerRequest::AlterPartitions(_) | ControllerRequest::AllocateProducerIds { .. } => TrafficClass::Log,
+        ControllerRequest::AlterPartitions(_)
+        | ControllerRequest::ReportLogEnds(_)
+        | ControllerRequest::AllocateProducerIds { .. } => TrafficClass::Log,
         _ => TrafficClass::Admin,
     }
 }

@@ -6,6 +6,7 @@ use std::path::Path;
 
 use engine_metadata::metadata::brokers::{Broker, BrokerStatus, FenceReason, Voter};
 use engine_metadata::metadata::configs::topic_configs::is_tiered;
+use engine_metadata::metadata::elections::Contest;
 use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState, UNSAFE_RECOVERY_EPOCH_BUMP};
 use engine_metadata::metadata::remote::RemotePointer;
 use engine_metadata::metadata::{MetadataImage, MetadataRecord, random_id};
@@ -102,7 +103,7 @@ impl Survivor {
         }
         for topic in self.image.topics.values() {
             for (partition, before) in (0..).zip(&topic.partitions) {
-                let state = PartitionState {
+                let mut state = PartitionState {
                     leader: NO_LEADER,
                     successor: None,
                     leader_epoch: before.leader_epoch + UNSAFE_RECOVERY_EPOCH_BUMP,
@@ -112,6 +113,18 @@ impl Survivor {
                     unclean_epoch: before.leader_epoch + UNSAFE_RECOVERY_EPOCH_BUMP + 1,
                     ..before.clone()
                 };
+                if self.image.compares_logs() {
+                    // Election N5: the logs may be newer than this metadata, so only their ends tell which is the newest.
+                    state = PartitionState {
+                        isr: Vec::new(),
+                        elr: Vec::new(),
+                        marks: Vec::new(),
+                        has_stale_elr: false,
+                        contest: Some(Contest::Restored),
+                        log_ends: Vec::new(),
+                        ..state
+                    };
+                }
                 records.push(MetadataRecord::Partition { topic_id: topic.id, partition, state });
                 // A lost entry may have committed objects that this metadata does not know (TS25).
                 if is_tiered(&topic.configs) {

@@ -372,6 +372,7 @@ impl MetadataImage {
             | MetadataRecord::Partition { .. }
             | MetadataRecord::Nomination { .. }
             | MetadataRecord::Marks { .. }
+            | MetadataRecord::Election { .. }
             | MetadataRecord::AllowReceipts { .. }
             | MetadataRecord::ProducerIds { .. }
             | MetadataRecord::SchemaIds(_)
@@ -410,6 +411,16 @@ impl MetadataImage {
             MetadataRecord::Marks { id, marks } => {
                 let before = self.partition(id.topic_id, id.partition).ok_or(ApplyError::NoTopic(id.topic_id))?;
                 let state = PartitionState { marks: marks.clone(), ..before.clone() };
+                self.set_partition(id.topic_id, id.partition, &state)?;
+            }
+            MetadataRecord::Election { id, has_stale_elr, contest, log_ends } => {
+                let before = self.partition(id.topic_id, id.partition).ok_or(ApplyError::NoTopic(id.topic_id))?;
+                let state = PartitionState {
+                    has_stale_elr: *has_stale_elr,
+                    contest: contest.clone(),
+                    log_ends: log_ends.clone(),
+                    ..before.clone()
+                };
                 self.set_partition(id.topic_id, id.partition, &state)?;
             }
             MetadataRecord::AllowReceipts { topic_id } => {
@@ -818,6 +829,7 @@ impl MetadataDelta {
             MetadataRecord::Partition { topic_id, .. }
             | MetadataRecord::Nomination { id: PartitionId { topic_id, .. }, .. }
             | MetadataRecord::Marks { id: PartitionId { topic_id, .. }, .. }
+            | MetadataRecord::Election { id: PartitionId { topic_id, .. }, .. }
             | MetadataRecord::AllowReceipts { topic_id }
             | MetadataRecord::Move { topic_id, .. }
             | MetadataRecord::MirroredTopic { topic_id, .. }
@@ -974,6 +986,7 @@ mod tests {
             if let MetadataRecord::MirrorPosition { id: at, .. }
             | MetadataRecord::MirrorSeal { id: at, .. }
             | MetadataRecord::Marks { id: at, .. }
+            | MetadataRecord::Election { id: at, .. }
             | MetadataRecord::Nomination { id: at, .. } = sample
             {
                 *at = PartitionId { topic_id: id, partition: 3 };

@@ -11,6 +11,7 @@ pub mod cordon;
 pub mod dead_letters;
 pub mod degraded;
 mod delta;
+pub mod elections;
 pub mod features;
 pub mod handovers;
 pub mod image;

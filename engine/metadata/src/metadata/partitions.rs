@@ -7,6 +7,7 @@
 use engine_runtime::link::field::fields;
 use wire::protocol::Uuid;
 
+use super::elections::{Contest, LogEndReport};
 use super::min_isr::default_min_isr;
 
 /// The leader id of a partition that has no leader.
@@ -57,6 +58,15 @@ pub struct PartitionState {
     /// has all committed records, but may have lost some that `durability=relaxed` has acknowledged (relaxed E4). The
     /// metadata log has this field in a [`Marks`](super::MetadataRecord::Marks) record.
     pub marks: Vec<(i32, i64)>,
+    /// True if the leader may have acknowledged records with `acks=1` that the ELR members lack. They then win no clean
+    /// election, so the partition waits for its last ISR member (stopping G4). The metadata log has this field and the
+    /// next two in an [`Election`](super::MetadataRecord::Election) record.
+    pub has_stale_elr: bool,
+    /// Set while the partition has no leader because it waits for `log_ends`.
+    pub contest: Option<Contest>,
+    /// The reports of the replicas since the partition last had a leader. Read them with
+    /// [`MetadataImage::log_end`](super::MetadataImage::log_end), which omits outdated ones.
+    pub log_ends: Vec<LogEndReport>,
 }
 fields!(PartitionState {
     leader,
@@ -71,7 +81,7 @@ fields!(PartitionState {
     last_known_leader,
     keeps_min_isr,
     slots
-} omitted { successor, marks });
+} omitted { successor, marks, has_stale_elr, contest, log_ends });
 
 impl PartitionState {
     /// Creates the state of a new partition, led by the first member of `isr`. Its replicas have no slots yet.
@@ -106,6 +116,9 @@ impl PartitionState {
         slots: Vec::new(),
         successor: None,
         marks: Vec::new(),
+        has_stale_elr: false,
+        contest: None,
+        log_ends: Vec::new(),
     };
 
     /// Returns the slot of `broker`, or `None` if the broker has no log of the partition.
@@ -131,6 +144,17 @@ impl PartitionState {
     #[inline]
     pub fn mark(&self, broker: i32) -> Option<i64> {
         self.marks.iter().find(|(id, _)| *id == broker).map(|(_, offset)| *offset)
+    }
+
+    /// Returns true if `broker` is an ELR member that has every acknowledged record, so that it can lead at once. A
+    /// marked replica may have lost some (relaxed E6), and a stale ELR has not received some (stopping G4).
+    pub fn can_lead_from_elr(&self, broker: i32) -> bool {
+        self.elr.contains(&broker) && self.mark(broker).is_none() && !self.has_stale_elr
+    }
+
+    /// Returns true if one of the fields of an [`Election`](super::MetadataRecord::Election) record is set.
+    pub fn has_election_record(&self) -> bool {
+        self.has_stale_elr || self.contest.is_some() || !self.log_ends.is_empty()
     }
 
     /// Returns true if a reassignment is in progress.
@@ -202,15 +226,24 @@ pub struct IsrChange {
     /// The proposed ISR, as pairs of broker id and incarnation id. The incarnation id identifies the broker process
     /// that the leader saw in sync. It lets the controller reject a broker that has restarted since (KIP-903).
     pub isr: Vec<(i32, Uuid)>,
+    /// True if the controller should set [`PartitionState::has_stale_elr`].
+    pub flags_stale_elr: bool,
 }
-fields!(IsrChange { leader, leader_epoch, partition_epoch, isr });
+fields!(IsrChange {
+    leader,
+    leader_epoch,
+    partition_epoch,
+    isr,
+    #[since(V4)]
+    flags_stale_elr
+});
 
 impl IsrChange {
     /// Returns the broker that the leader wants to hand leadership to, or `None` if this is an ordinary ISR change.
     ///
     /// A leader asks for the election of a successor by omitting itself from `isr`. The first broker listed is the
     /// proposed leader, and the actual ISR stays unchanged unless that broker is in the ELR. The formal replication
-    /// model states this as rule R24.
+    /// model states this as rule R24. A leader that is cut off lists all candidates, and the newest log wins from level 4.
     #[inline]
     pub fn successor(&self) -> Option<i32> {
         self.isr

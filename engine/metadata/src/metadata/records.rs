@@ -17,6 +17,7 @@ use super::brokers::{Broker, BrokerStatus, NodeInfo, Voter};
 use super::configs::broker_configs::is_safe_to_display;
 use super::configs::resource_configs::ResourceKind;
 use super::degraded::BrokerCondition;
+use super::elections::{Contest, LogEndReport};
 use super::mirrors::{Mirror, MirroredTopic, Position, Seal};
 use super::operations::{ActiveMove, Definition, NodeMode, Progress};
 use super::partitions::PartitionState;
@@ -70,6 +71,18 @@ pub enum MetadataRecord {
         id: PartitionId,
         /// The broker id and the recovered log end offset of each marked replica.
         marks: Vec<(i32, i64)>,
+    },
+    /// Sets the fields of the same names in [`PartitionState`]. It exists from level 4, and follows its `Partition` record
+    /// like a `Nomination`.
+    Election {
+        /// The partition.
+        id: PartitionId,
+        /// True if no ELR member may win a clean election.
+        has_stale_elr: bool,
+        /// The election that waits for reports, if any.
+        contest: Option<Contest>,
+        /// The reports so far.
+        log_ends: Vec<LogEndReport>,
     },
     /// Sets [`Topic::allows_receipts`](super::image::Topic::allows_receipts). It exists from level 3.
     AllowReceipts {
@@ -360,6 +373,8 @@ variants!(MetadataRecord {
     40 => Marks { id, marks },
     #[since(V3)]
     41 => AllowReceipts { topic_id },
+    #[since(V4)]
+    42 => Election { id, has_stale_elr, contest, log_ends },
 });
 
 /// An error decoding a metadata record.
@@ -403,7 +418,13 @@ impl MetadataRecord {
         let id = PartitionId { topic_id, partition };
         let nomination = state.successor.map(|successor| MetadataRecord::Nomination { id, successor });
         let marks = (!state.marks.is_empty()).then(|| MetadataRecord::Marks { id, marks: state.marks.clone() });
-        nomination.into_iter().chain(marks).collect()
+        let election = state.has_election_record().then(|| MetadataRecord::Election {
+            id,
+            has_stale_elr: state.has_stale_elr,
+            contest: state.contest.clone(),
+            log_ends: state.log_ends.clone(),
+        });
+        nomination.into_iter().chain(marks).chain(election).collect()
     }
 
     /// Appends the encoded record to `out`.

@@ -9,7 +9,9 @@
 //! The replication model in `engine/model` states this as S9 and R9.
 
 mod handover;
+mod stops;
 
+use std::cmp::Reverse;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -20,6 +22,7 @@ use engine_runtime::io::Instant;
 use engine_runtime::stats::health::NEGLIGIBLE_DELAY;
 
 use self::handover::{Handover, HandoverKind};
+use self::stops::{StopNotice, WriteGuard};
 use super::catch_up::CatchUp;
 use super::joining::{JoinTrial, TRIAL_TIMEOUT};
 use super::lag::LagTracker;
@@ -77,6 +80,7 @@ pub(super) struct Leader {
     /// The highest offset up to which the whole maximal ISR has had the records in memory in this epoch. It never
     /// decreases, because producers may have been told (relaxed E2).
     acknowledged_end: i64,
+    guard: WriteGuard,
 }
 
 /// An ISR change that the leader has proposed to the controller in the current partition epoch, and the time at which
@@ -95,14 +99,16 @@ struct Progress {
     is_fenced: bool,
     is_in_isr: bool,
     is_in_elr: bool,
-    /// True if the follower has restarted since it was in the ISR of a relaxed partition. It cannot succeed this leader.
-    is_marked: bool,
+    /// True if the follower is in the ELR and has every acknowledged record, so that it can succeed this leader.
+    can_lead_from_elr: bool,
     /// False if the follower's broker is fenced, drained or about to stop, or if a reassignment is adding it.
     is_staying: bool,
     /// True if a reassignment is adding the follower.
     is_adding: bool,
     /// True if the follower's broker is about to stop. It may have been degraded until then.
     is_stopping: bool,
+    /// Set once the follower itself has said that it is stopping. It then joins no ISR.
+    stop_notice: Option<StopNotice>,
     /// True if the follower's broker is degraded, so that it belongs only to an ISR that needs it (R27).
     is_unwanted: bool,
     /// True if the follower is unwanted, and the ISR in the metadata can spare it.
@@ -158,10 +164,11 @@ impl Progress {
             is_fenced: true,
             is_in_isr: false,
             is_in_elr: false,
-            is_marked: false,
+            can_lead_from_elr: false,
             is_staying: false,
             is_adding: false,
             is_stopping: false,
+            stop_notice: None,
             is_unwanted: false,
             is_excluded: false,
             is_copying_backlog: false,
@@ -234,6 +241,7 @@ impl Leader {
             has_requested_election: false,
             uses_receipts: false,
             acknowledged_end: 0,
+            guard: WriteGuard::default(),
         }
     }
 
@@ -277,7 +285,7 @@ impl Leader {
                 is_fenced: image.is_fenced(broker),
                 is_in_isr: state.isr.contains(&broker),
                 is_in_elr: state.elr.contains(&broker),
-                is_marked: state.mark(broker).is_some(),
+                can_lead_from_elr: state.can_lead_from_elr(broker),
                 is_staying: image.is_staying(state, broker),
                 is_adding: state.adding.contains(&broker),
                 is_stopping: image.demotion(broker) == Demotion::Stopping,
@@ -298,6 +306,9 @@ impl Leader {
         self.has_requested_election &= !is_newer;
         self.can_hand_over = image.has_handovers();
         self.apply_nomination(now, metadata);
+        self.guard.is_enabled = image.guards_clean_stops();
+        self.guard.has_stale_elr = state.has_stale_elr;
+        self.update_guard();
     }
 
     /// Returns the followers in the ISR as the controller has confirmed it, ignoring proposed changes.
@@ -399,7 +410,7 @@ impl Leader {
             true => is_up_to_date(it) && !it.is_excluded,
             false => it.is_fenced || it.is_excluded && is_up_to_date(it),
         };
-        let is_changing = self.request.is_some() || self.has_handover();
+        let is_changing = self.request.is_some() || self.has_handover() || self.awaits_flag();
         is_changing || self.is_isolated() || log.durable_end < log.end || !self.followers.iter().all(is_idle)
     }
 
@@ -653,12 +664,11 @@ impl Leader {
                 && it.durable_end >= Some(log.durable_end)
                 && !it.is_lagging(now, timeouts)
         };
-        let Some(successor) = self.in_isr().find(is_fit).filter(|_| is_due && self.request.is_none()) else {
-            return false;
-        };
+        let newest = self.in_isr().filter(is_fit).min_by_key(|it| Reverse(it.received_end));
+        let Some(successor) = newest.filter(|_| is_due && self.request.is_none()) else { return false };
         match self.can_hand_over && !is_failing {
             true => self.handover = Some(Handover::new(now, successor.peer.broker, HandoverKind::SlowDisk)),
-            false => self.propose_successor(now, successor.peer),
+            false => self.propose_successors(now, &[successor.peer]),
         }
         true
     }
@@ -696,9 +706,12 @@ impl Leader {
         }
         let has_waited = now.since(*self.isolated_since.get_or_insert(now)) >= delay;
         let is_due = has_waited && has_controller && self.request.is_none();
-        let can_succeed = |it: &&Progress| it.is_in_isr || it.is_in_elr && !it.is_marked;
-        let Some(successor) = unreachable().find(can_succeed).filter(|_| is_due) else { return false };
-        self.propose_successor(now, successor.peer);
+        let candidates =
+            Vec::from_iter(unreachable().filter(|it| it.is_in_isr || it.can_lead_from_elr).map(|it| it.peer));
+        if !is_due || candidates.is_empty() {
+            return false;
+        }
+        self.propose_successors(now, &candidates);
         true
     }
 
@@ -706,8 +719,9 @@ impl Leader {
         self.isolated_since.is_some()
     }
 
-    fn propose_successor(&mut self, now: Instant, successor: BrokerIncarnation) {
-        let isr = vec![(successor.broker, successor.incarnation)];
+    /// Requests the election of one of `candidates`. The controller compares their logs if there are several.
+    fn propose_successors(&mut self, now: Instant, candidates: &[BrokerIncarnation]) {
+        let isr = candidates.iter().map(|it| (it.broker, it.incarnation)).collect();
         self.request = Some(PendingIsrChange { change: IsrChange { isr, ..self.change_to(&[]) }, next_at: now });
     }
 
@@ -724,7 +738,9 @@ impl Leader {
     ) -> Option<IsrChange> {
         self.update_trials(now, log, timeouts);
         if self.request.is_none() {
-            let isr = self.desired_isr(now, log.start..high_watermark, timeouts)?;
+            let desired = self.desired_isr(now, log.start..high_watermark, timeouts);
+            let isr =
+                desired.or_else(|| self.awaits_flag().then(|| self.in_isr().map(|it| it.peer.broker).collect()))?;
             for follower in &mut self.followers {
                 let is_desired = isr.contains(&follower.peer.broker);
                 follower.is_proposed |= is_desired && !follower.is_in_isr;
@@ -773,6 +789,7 @@ impl Leader {
             || follower.is_copying_backlog
             || follower.is_lagging(now, timeouts);
         is_ready
+            && follower.stop_notice.is_none()
             && follower.is_working(now, timeouts)
             && !(delays_commits && self.can_spare(follower, self.in_isr(), now, timeouts))
     }
@@ -828,8 +845,10 @@ impl Leader {
         let mut desired: Vec<&Progress> = self.followers.iter().filter(belongs).collect();
         // Slowness by itself never shrinks the ISR below its minimum, which would stop all commits. The last follower
         // also stays while it is cut off, because the fault may be this leader's, and the follower its only successor.
+        let is_overdue =
+            |it: &Progress| it.lag.is_overdue(now, timeouts) && !may_lag(it) || self.blocks_handover(it, now);
         while desired.len() >= self.min_isr
-            && let Some(overdue) = desired.iter().position(|it| it.lag.is_overdue(now, timeouts) && !may_lag(it))
+            && let Some(overdue) = desired.iter().position(|it| is_overdue(it))
             && !(desired.len() == 1 && desired[overdue].is_cut_off)
         {
             desired.remove(overdue);
@@ -853,6 +872,7 @@ impl Leader {
             leader_epoch: self.epoch,
             partition_epoch: self.partition_epoch,
             isr: [self.own].into_iter().chain(members).map(|it| (it.broker, it.incarnation)).collect(),
+            flags_stale_elr: self.awaits_flag(),
         }
     }
 

@@ -184,6 +184,16 @@ pub enum AppendError {
 }
 variants!(AppendError { 1 => NotReady, 2 => Storage });
 
+/// How far the clean stop of a follower has come.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StopStep {
+    /// The follower's broker is about to ask for its fencing, which takes it out of the ISR (stopping G5).
+    Leaving,
+    /// The follower is about to stop replicating, even if it is still in the ISR (stopping G6).
+    Exiting,
+}
+variants!(StopStep { 1 => Leaving, 2 => Exiting });
+
 fields!(CompactionBounds { holes, settled, tombstones_removed, decided, clean });
 
 sent_as!(LeaderEpochs: Vec<(i32, i64)>, |epochs| epochs.starts().to_vec(), LeaderEpochs::from_starts);

@@ -23,13 +23,14 @@ use std::ops::Range;
 use std::time::Duration;
 
 use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::elections::LogEnd;
 use engine_metadata::metadata::partitions::{IsrChange, NO_EPOCH, NO_LEADER, PartitionState};
 use engine_runtime::io::Instant;
 use follower::Follower;
 pub use follower::Step;
 use leader::Leader;
 use lease::LeaderLease;
-use message::{Append, AppendResponse};
+use message::{Append, AppendResponse, StopStep};
 use wire::protocol::Uuid;
 
 pub use crate::offsets::StoredWatermark;
@@ -56,6 +57,12 @@ pub struct LogView<'a> {
 }
 
 impl LogView<'_> {
+    /// Returns the end by which an election compares this log with others. A log whose records have all been deleted
+    /// keeps its last epoch.
+    pub fn log_end(&self) -> LogEnd {
+        LogEnd { epoch: self.epochs.epoch_of((self.end - 1).max(self.start)).unwrap_or(NO_EPOCH), offset: self.end }
+    }
+
     /// Returns the leader epoch in which `offset` was written, or [`NO_EPOCH`] if it is not in the log.
     fn epoch_at(&self, offset: i64) -> i32 {
         self.epochs.epoch_of(offset).filter(|_| offset < self.end).unwrap_or(NO_EPOCH)
@@ -109,6 +116,11 @@ pub enum WriteMode {
     Paused,
     /// `acks=1` counts as `acks=all`, because an abandoned handover may still complete (handover H8).
     CommitFirst,
+    /// Batches wait for a change of the metadata: the flag of a stale ELR, or the removal of a follower that has stopped.
+    /// Without the controller's lease, they are rejected (stopping G2 and G6).
+    AwaitsController,
+    /// Batches are rejected before the append, because the ISR could not commit them (stopping G2).
+    Rejected,
 }
 
 /// The offsets below which records survive a clean election. Unlike the high watermark, they also advance while the ISR
@@ -532,15 +544,48 @@ impl Replica {
         leader.advance_handover(now, lease, log, timeouts)
     }
 
-    /// Returns the present treatment of produced batches.
+    /// Returns the present treatment of produced batches with `acks`, which is 1 or -1.
     #[inline]
-    pub fn write_mode(&self) -> WriteMode {
-        self.as_leader().map_or(WriteMode::Normal, Leader::write_mode)
+    pub fn write_mode(&self, acks: i16) -> WriteMode {
+        self.as_leader().map_or(WriteMode::Normal, |leader| leader.write_mode(acks))
+    }
+
+    /// Returns true if this is a leader for whose next change batches may be waiting.
+    #[inline]
+    pub fn is_pausing(&self) -> bool {
+        self.as_leader().is_some_and(Leader::is_pausing)
+    }
+
+    /// Returns true if this is a leader whose records with `acks=1` need the flag of a stale ELR, which is not set.
+    #[inline]
+    pub fn needs_flag(&self) -> bool {
+        self.as_leader().is_some_and(Leader::needs_flag)
+    }
+
+    /// Notes that records with `acks=1` depend on the flag of a stale ELR (stopping G2). Returns a request to send to the
+    /// controller now, if any. [`Replica::isr_change`] repeats it until the flag is set or no longer needed.
+    pub fn request_flag(&mut self, now: Instant, timeouts: ReplicationTimeouts) -> Option<IsrChange> {
+        let Role::Leader(leader) = &mut self.role else { return None };
+        leader.request_flag(now, timeouts)
+    }
+
+    /// Handles a stopping follower's notice, which has its step and the partition epoch that it knows. Returns true if
+    /// the follower may take that step (stopping G5 and G6). The follower repeats the notice until then.
+    pub fn on_stop_notice(
+        &mut self,
+        now: Instant,
+        lease: &LeaderLease,
+        from: BrokerIncarnation,
+        notice: (StopStep, i32),
+        log: LogView<'_>,
+    ) -> bool {
+        let Role::Leader(leader) = &mut self.role else { return false };
+        leader.on_stop_notice(now, lease, from, notice, log)
     }
 
     /// Returns true if this leader's handover waits for `follower` to flush records.
-    pub fn handover_awaits(&self, follower: i32) -> bool {
-        self.as_leader().is_some_and(|leader| leader.has_handover() && leader.is_awaited(follower))
+    pub fn handover_awaits(&self, now: Instant, follower: i32) -> bool {
+        self.as_leader().is_some_and(|leader| leader.has_handover() && leader.is_awaited(now, follower))
     }
 
     /// Returns how far the electable replicas have flushed, or `None` on a follower.

@@ -19,6 +19,7 @@ use engine_coordinator::fetching::Placeholders;
 use engine_coordinator::fetching::watch::{Marks, Slot, Watch};
 pub use engine_coordinator::sharing::partition::{Acknowledgement, AcquireMode, Acquired, RENEW, Span};
 use engine_metadata::metadata::{MetadataDelta, MetadataImage};
+pub use engine_replication::replication::message::StopStep;
 use engine_runtime::io::Instant;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
@@ -73,6 +74,8 @@ pub enum Request {
     /// Asks the leader to make the disk space of these logs free without losing a record, for a replica that is near
     /// `--max-disk`.
     ReclaimSpace(Vec<ReclaimPart>),
+    /// Tells a leader that one of its followers is stopping.
+    FollowerStops(StopNotice),
     /// Manages disk space: asks the shard to report its usage or delete old segments, or allows it to append more
     /// bytes.
     Disk(DiskRequest),
@@ -116,6 +119,8 @@ pub enum Reply {
     /// For each partition, the offset below which its replicas will be able to free their segments. `None` if this
     /// broker is not the leader.
     ReclaimSpace(Vec<Option<i64>>),
+    /// For each partition of the notice, true if the follower may take its step.
+    FollowerStops(Vec<bool>),
     /// The shard's answer to a request about disk space, such as how much it uses or how much it freed by deleting
     /// segments. See [`DiskReply`].
     Disk(DiskReply),
@@ -558,6 +563,19 @@ impl DeletedRecords {
     pub fn rejected(error: ErrorCode) -> DeletedRecords {
         DeletedRecords { error, low_watermark: -1 }
     }
+}
+
+/// The contents of [`Request::FollowerStops`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StopNotice {
+    /// The id of the stopping broker.
+    pub broker: i32,
+    /// The stopping process.
+    pub incarnation: wire::protocol::Uuid,
+    /// The step that the broker takes once the notice is confirmed.
+    pub step: StopStep,
+    /// The partitions, each with the partition epoch that the broker knows.
+    pub partitions: Vec<(PartitionId, i32)>,
 }
 
 /// One replica's part of [`Request::ReclaimSpace`].

@@ -572,6 +572,12 @@ impl Shard {
                     async move { reply.send(Reply::ReclaimSpace(reclaimer.serve(parts).await)) },
                 );
             }
+            Request::FollowerStops(notice) => {
+                let shard = self.clone();
+                io.spawn(Class::Replication, async move {
+                    reply.send(Reply::FollowerStops(shard.replication().on_stop_notice(notice).await))
+                });
+            }
             Request::Disk(request) => {
                 let shard = self.clone();
                 io.spawn(Class::Background, async move {

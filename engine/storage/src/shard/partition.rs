@@ -349,7 +349,7 @@ impl Partition {
     /// send the batch to the successor, whereas replication may still deliver it.
     #[inline]
     pub(super) fn write_mode(&self, acks: i16) -> WriteMode {
-        self.replicated.as_ref().filter(|_| acks != 0).map_or(WriteMode::Normal, |it| it.replica().write_mode())
+        self.replicated.as_ref().filter(|_| acks != 0).map_or(WriteMode::Normal, |it| it.write_mode(acks))
     }
 
     pub(super) fn has_lost_markers(&self) -> bool {

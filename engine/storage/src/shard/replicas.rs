@@ -23,6 +23,7 @@ mod outgoing;
 mod receive_window;
 mod roles;
 mod rpc;
+mod stop_notices;
 pub(super) mod throttles;
 
 use std::rc::Rc;
@@ -34,8 +35,10 @@ use dependencies::Dependencies;
 pub use dialer::Dialer;
 use disk_watcher::DiskWatcher;
 use engine_metadata::metadata::MetadataImage;
+use engine_metadata::metadata::elections::LogEndReport;
 use engine_metadata::metadata::partitions::{IsrChange, PartitionState};
 use engine_replication::replication::ReplicationTimeouts;
+use engine_replication::replication::message::StopStep;
 use engine_runtime::io::local::Receiver;
 use engine_runtime::io::{Class, Instant, Io, LocalFuture, Stream};
 use engine_runtime::link::connection::ShardPeer;
@@ -51,10 +54,12 @@ use local::LocalReplicas;
 use log_reset::LogResetter;
 use outgoing::LinkConnector;
 use roles::RoleUpdater;
+pub use stop_notices::STOP_NOTICE_TIMEOUT;
 use wire::protocol::ErrorCode;
 
+use super::context::ShardContext;
 use super::disk::hung_disks::HungDisks;
-use super::message::{Reply, Request};
+use super::message::{Reply, Request, StopNotice};
 use super::partition::Partition;
 pub use super::partition::catch_up::CatchUps;
 use super::partition::replica_state::lease::LeaseState;
@@ -76,6 +81,7 @@ pub struct ReplicationStart {
 
 /// Replicates the partitions of one shard, as their leader or as a follower.
 pub struct Replication {
+    context: Rc<ShardContext>,
     config: ReplicationConfig,
     lease: Rc<LeaseState>,
     links: Rc<LinkTable>,
@@ -109,7 +115,8 @@ impl Replication {
             Rc::new(RoleUpdater::new(dependencies, config.own, &lease, &replicas, &disks, &connector, log_resetter));
         let receiver = LogReceiver::new(dependencies, config.timeouts, &replicas, &roles);
         let server = Rc::new(LinkServer::new(dependencies, config, &links, &liveness, receiver));
-        Replication { config, lease, links, liveness, replicas, isr, disks, connector, roles, server }
+        let context = dependencies.context.clone();
+        Replication { context, config, lease, links, liveness, replicas, isr, disks, connector, roles, server }
     }
 
     /// Gives every partition its first role, and starts the periodic tasks. All recovered records must be durable.
@@ -172,6 +179,27 @@ impl Replication {
     /// Waits until there are ISR changes to send to the controller, and takes all of them.
     pub async fn next_isr_changes(&self) -> Vec<(PartitionId, IsrChange)> {
         self.replicas.next_isr_changes().await
+    }
+
+    /// Waits until there are reports of partitions without a leader, and takes all of them. Each has its leader epoch.
+    pub async fn next_log_ends(&self) -> Vec<(PartitionId, i32, LogEndReport)> {
+        self.replicas.next_log_ends().await
+    }
+
+    /// Reports that a batch with `acks=1` is being parked. It may be waiting for the flag of a stale ELR.
+    pub(super) fn on_acks_one_parked(&self, id: PartitionId) {
+        self.replicas.with_replica(id, |replicated, _| self.replicas.request_flag(id, replicated));
+    }
+
+    /// Tells the leaders that this broker is about to take `step`, and waits up to [`STOP_NOTICE_TIMEOUT`] for their
+    /// confirmations. Returns the number of ISRs whose leader has not confirmed.
+    pub fn notify_leaders(&self, step: StopStep) -> LocalFuture<'_, usize> {
+        Box::pin(stop_notices::notify_leaders(&self.context, &self.connector, self.config.own, step))
+    }
+
+    /// Handles the notice of a stopping follower. Returns for each partition whether the follower may go on.
+    pub(super) async fn on_stop_notice(&self, notice: StopNotice) -> Vec<bool> {
+        self.replicas.on_stop_notice(notice).await
     }
 
     /// Begins a shutdown: the partitions below their minimum ISR size reject all further batches of producers.

@@ -205,6 +205,8 @@ fn items(request: &ControllerRequest) -> Box<dyn Iterator<Item = String> + '_> {
         | R::ReserveSchemaIds { .. }
         | R::RelieveLeaders(_)
         | R::ExpireHandovers(_)
+        | R::ReportLogEnds(_)
+        | R::ExpireContests
         | R::RestoreVote(..)
         | R::ChangeRemote(_)
         | R::ChangeMirror(..)

@@ -362,14 +362,13 @@ pub(in crate::controller) async fn move_leaders(context: &mut Context<'_>, cut_o
             return Some(change().hand_over_to(successors.choose(image, state, demotion, is_connected)?));
         }
         if let Some(member) = successors.choose(image, state, demotion.max(Demotion::Degraded), is_connected) {
-            return Some(change().with_leader(member));
+            return Some(change().force_election(member, is_connected));
         }
         let may_use_elr = !image.is_fenced(state.leader) && !has_pending_removal(image, state);
         let is_eligible =
             |it: &i32| may_use_elr && is_connected(*it) && !image.is_fenced(*it) && !image.is_demoted(*it);
-        // Relaxed E6: a marked replica may miss acknowledged records.
-        let member = state.elr.iter().copied().filter(|it| state.mark(*it).is_none()).find(is_eligible)?;
-        Some(change().with_isr(vec![member]).with_leader(member))
+        let member = state.elr.iter().copied().filter(|it| state.can_lead_from_elr(*it)).find(is_eligible)?;
+        Some(change().force_election(member, is_connected))
     });
     let changes = changes.await;
     context.add_elections(changes, ForcedElectionReason::CutOff, |before| !is_connected(before.leader));

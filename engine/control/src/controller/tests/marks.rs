@@ -66,7 +66,7 @@ impl Cluster {
     fn request_isr(&mut self, isr: &[i32]) -> Result<(), ErrorCode> {
         let PartitionState { leader, leader_epoch, partition_epoch, .. } = self.relaxed_state();
         let isr = isr.iter().map(|id| (*id, self.controller.image().incarnation(*id).unwrap())).collect();
-        let change = IsrChange { leader, leader_epoch, partition_epoch, isr };
+        let change = IsrChange { leader, leader_epoch, partition_epoch, isr, flags_stale_elr: false };
         match self.handle(ControllerRequest::AlterPartitions(vec![(self.relaxed_id(), change)])) {
             ControllerReply::AlterPartitions(results) => results[0],
             other => panic!("expected an AlterPartitions reply: {other:?}"),

@@ -43,7 +43,7 @@ impl Cluster {
         let topic = self.topic(name);
         let PartitionState { leader, leader_epoch, partition_epoch, .. } = topic.partitions[0];
         let isr = isr.iter().map(|id| (*id, Uuid::ZERO)).collect();
-        let change = IsrChange { leader, leader_epoch, partition_epoch, isr };
+        let change = IsrChange { leader, leader_epoch, partition_epoch, isr, flags_stale_elr: false };
         let request =
             ControllerRequest::AlterPartitions(vec![(PartitionId { topic_id: topic.id, partition: 0 }, change)]);
         assert_eq!(self.handle(request), ControllerReply::AlterPartitions(vec![Ok(())]));

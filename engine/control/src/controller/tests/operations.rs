@@ -159,8 +159,10 @@ impl Fixture {
                 let PartitionState { leader, leader_epoch, partition_epoch, .. } = *state;
                 let id = PartitionId { topic_id: topic.id, partition };
                 changes.extend(
-                    (isr.len() > state.isr.len())
-                        .then_some((id, IsrChange { leader, leader_epoch, partition_epoch, isr })),
+                    (isr.len() > state.isr.len()).then_some((
+                        id,
+                        IsrChange { leader, leader_epoch, partition_epoch, isr, flags_stale_elr: false },
+                    )),
                 );
             }
         }

@@ -1,4 +1,4 @@
-//! The leader's part of a handover (rules H3 to H8 in `engine/docs/replication.md`).
+//! The leader's part of a handover (rules H3 to H11 in `engine/docs/replication.md`).
 //!
 //! The leader pauses its producers, and takes its log end offset as the *target*. It requests the election of its
 //! successor once the whole maximal ISR has flushed the target. By then every client batch in the log has been
@@ -14,7 +14,7 @@ use engine_runtime::io::Instant;
 
 use super::{Leader, PendingIsrChange, Progress};
 use crate::replication::lease::LeaderLease;
-use crate::replication::{LogView, Metadata, ReplicatedEnds, ReplicationTimeouts, WriteMode};
+use crate::replication::{LogView, Metadata, ReplicatedEnds, ReplicationTimeouts};
 
 /// The least time between two reports of a handover's progress. The controller waits five times as long for one.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
@@ -22,12 +22,18 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 /// whole frames, and one of 1 MiB takes 17 seconds if two followers share a link of 1 Mbit/s.
 const MAX_TRANSFER_TIME: Duration = Duration::from_mins(1);
 
+/// The time without progress after which a required handover stops waiting for a follower (H10 and H11). It does not
+/// depend on `replica.lag.time.max.ms`, because the producers are paused meanwhile.
+const MAX_STALL: Duration = Duration::from_secs(2);
+/// The time without an acknowledgement of a follower after which an optional handover is cancelled (H11).
+const MAX_OPTIONAL_STALL: Duration = Duration::from_secs(1);
+
 /// The origin of a handover, which decides how long it may keep the producers waiting.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HandoverKind {
-    /// The leader is demoted or is being removed. The handover lasts as long as it makes progress.
+    /// The leader is demoted or is being removed. The handover lasts until the election.
     Required,
-    /// A preferred election. It reports no progress, so the controller cancels it at its first timeout.
+    /// A preferred election. It is cancelled if a follower stalls, and at the controller's first timeout.
     Optional,
     /// The leader has chosen the successor itself, because its disk is slow.
     SlowDisk,
@@ -38,10 +44,11 @@ pub(super) enum HandoverKind {
 pub(super) struct Handover {
     successor: i32,
     kind: HandoverKind,
-    /// The log end offset at which the producers were paused. `None` without the controller's lease.
+    /// The log end offset at which the producers were paused. `None` without the controller's lease, and
+    /// while a follower has stalled.
     target: Option<i64>,
     began_at: Instant,
-    /// When the handover began, or its progress was last reported.
+    /// When the handover began, or the controller was last told about it.
     reported_at: Instant,
 }
 
@@ -77,23 +84,25 @@ impl Leader {
         self.handover.as_ref()?.target
     }
 
-    pub(in crate::replication) fn write_mode(&self) -> WriteMode {
-        if self.target().is_some() {
-            WriteMode::Paused
-        } else if self.has_requested_election {
-            WriteMode::CommitFirst
-        } else {
-            WriteMode::Normal
-        }
+    /// Returns true if `follower` misses records and has received none for so long that the handover cannot wait.
+    fn has_stalled(&self, follower: &Progress, now: Instant) -> bool {
+        let (since, limit) = match self.handover.as_ref().map(|it| it.kind) {
+            None => return false,
+            Some(HandoverKind::Optional) => (follower.progressed_at, MAX_OPTIONAL_STALL),
+            Some(_) => (follower.gained_at, MAX_STALL),
+        };
+        now.since(since).min(follower.lag.wait(now)) >= limit
     }
 
-    /// Returns the followers that have yet to flush the target.
-    fn awaited(&self) -> impl Iterator<Item = &Progress> {
-        self.in_maximal_isr().filter(|it| it.durable_end < self.target())
+    /// Returns true if `follower` should leave the ISR, so that a required handover can go on (H10).
+    pub(super) fn blocks_handover(&self, follower: &Progress, now: Instant) -> bool {
+        self.handover.as_ref().is_some_and(|it| it.kind == HandoverKind::Required) && self.has_stalled(follower, now)
     }
 
-    pub(in crate::replication) fn is_awaited(&self, broker: i32) -> bool {
-        self.awaited().any(|it| it.peer.broker == broker)
+    /// Returns true if the follower on `broker` has yet to flush the target, or has stalled.
+    pub(in crate::replication) fn is_awaited(&self, now: Instant, broker: i32) -> bool {
+        let is_awaited = |it: &Progress| it.durable_end < self.target() || self.has_stalled(it, now);
+        self.in_maximal_isr().any(|it| it.peer.broker == broker && is_awaited(it))
     }
 
     /// Returns true if `follower` is the successor of a required handover and still receives records, and no other
@@ -127,8 +136,7 @@ impl Leader {
             self.withdraw(&sent);
             return None;
         }
-        let target = *handover.target.get_or_insert(log.end);
-        let Handover { successor, kind, began_at, reported_at, .. } = *handover;
+        let Handover { successor, kind, target, began_at, reported_at } = *handover;
         for it in &mut self.followers {
             // A connection on which no byte arrives is closed within seconds, so one that stays open delivers bytes.
             let is_connected = lease.is_in_contact(now, it.peer) && !it.has_reconnected;
@@ -137,21 +145,29 @@ impl Leader {
                 is_connected && !is_refusing && now.since(it.progressed_at.max(began_at)) < MAX_TRANSFER_TIME;
             it.gained_at = if is_receiving { now } else { it.gained_at.max(it.progressed_at) };
         }
-        if self.request.is_some() {
-            return None;
-        }
-        let mut is_flushed = log.durable_end >= target && self.awaited().next().is_none();
+        let target = target.unwrap_or(log.end);
+        let missing = || self.in_maximal_isr().filter(|it| it.durable_end < Some(target));
+        let mut is_flushed = log.durable_end >= target && missing().next().is_none();
         if planted!(HandoverBeforeFlush) {
             is_flushed = true;
         }
+        // H11: the producers do not wait for a follower that has stalled. They are paused again, with a new target, once
+        // the follower has made progress or has left the ISR.
+        let is_blocked = missing().any(|it| self.has_stalled(it, now));
+        self.handover.as_mut()?.target = (!is_blocked).then_some(target);
+        if self.request.is_some() {
+            return None;
+        }
+        let is_report_due = match kind {
+            HandoverKind::Required => now.since(reported_at) >= PROGRESS_INTERVAL,
+            HandoverKind::Optional => is_blocked && now.since(reported_at) >= MAX_OPTIONAL_STALL,
+            HandoverKind::SlowDisk => false,
+        };
         if is_flushed {
             let successor = self.follower(successor).expect("the successor is a follower").peer;
-            self.propose_successor(now, successor);
+            self.propose_successors(now, &[successor]);
             self.has_requested_election = true;
-        } else if kind == HandoverKind::Required
-            && now.since(reported_at) >= PROGRESS_INTERVAL
-            && self.awaited().any(|it| it.gained_at > reported_at)
-        {
+        } else if is_report_due {
             self.request = Some(PendingIsrChange { change: self.unchanged_isr(), next_at: now });
             self.handover.as_mut()?.reported_at = now;
         }

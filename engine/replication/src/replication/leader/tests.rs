@@ -146,7 +146,7 @@ fn a_follower_joins_during_a_handover_only_with_the_target() {
         leader.followers[1].is_in_isr = false;
         leader.handover = Some(Handover::new(*now, 2, HandoverKind::Required));
         assert_eq!(leader.advance_handover(*now, &lease, log, timeouts), None);
-        assert_eq!(leader.write_mode(), crate::replication::WriteMode::Paused);
+        assert_eq!(leader.write_mode(1), crate::replication::WriteMode::Paused);
         assert_eq!(leader.isr_change(*now, 5, log, timeouts).is_some(), joins);
     }
 }

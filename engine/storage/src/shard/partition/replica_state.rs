@@ -10,7 +10,10 @@ use std::rc::Rc;
 
 use acknowledged::AcknowledgedRecords;
 use engine_metadata::metadata::partitions::IsrChange;
-use engine_replication::replication::{LogView, Replica, ReplicatedEnds, ReplicationTimeouts, WriteMode};
+use engine_replication::replication::message::StopStep;
+use engine_replication::replication::{
+    BrokerIncarnation, LogView, Replica, ReplicatedEnds, ReplicationTimeouts, WriteMode,
+};
 use engine_runtime::io::{Instant, Io};
 use follower_link::FollowerLink;
 use lease::LeaseState;
@@ -41,7 +44,7 @@ pub(in crate::shard) struct Replicated {
     leader_high_watermark: i64,
     /// The state that the partition's watchers have seen.
     readability: Option<Readability>,
-    /// Since when a handover has paused the producers, as of the last [`Replicated::update_pause`].
+    /// Since when the producers have been paused, as of the last [`Replicated::update_pause`].
     pub(in crate::shard) paused_since: Option<Instant>,
     pub(in crate::shard) acknowledged: AcknowledgedRecords,
 }
@@ -124,9 +127,30 @@ impl Replicated {
         self.replica.replicated_ends(now, &self.lease.contacts(), log)
     }
 
-    /// Notes the start or the end of a handover's pause. Returns true for the end.
+    /// Returns the treatment of a batch with `acks` of 1 or -1. The result is never [`WriteMode::AwaitsController`].
+    #[inline]
+    pub(in crate::shard) fn write_mode(&self, acks: i16) -> WriteMode {
+        match self.replica.write_mode(acks) {
+            WriteMode::AwaitsController if self.has_controller() => WriteMode::Paused,
+            WriteMode::AwaitsController => WriteMode::Rejected,
+            mode => mode,
+        }
+    }
+
+    /// Calls [`Replica::on_stop_notice`] with this broker's lease.
+    pub(in crate::shard) fn on_stop_notice(
+        &mut self,
+        now: Instant,
+        from: BrokerIncarnation,
+        notice: (StopStep, i32),
+        log: LogView<'_>,
+    ) -> bool {
+        self.replica.on_stop_notice(now, &self.lease.contacts(), from, notice, log)
+    }
+
+    /// Notes the start or the end of a pause of the producers. Returns true for the end.
     pub(in crate::shard) fn update_pause(&mut self, io: &Io) -> bool {
-        if self.replica.write_mode() != WriteMode::Paused {
+        if !self.replica.is_pausing() {
             return self.paused_since.take().is_some();
         }
         self.paused_since.get_or_insert_with(|| io.now());

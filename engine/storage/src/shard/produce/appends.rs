@@ -45,6 +45,9 @@ impl Shard {
             }
         };
         if self.parked.must_park(batch) {
+            if let Some(replication) = self.replication.as_ref().filter(|_| batch.acks == 1) {
+                replication.on_acks_one_parked(id);
+            }
             return match self.parked.park(batch, checked, permit) {
                 Ok(true) => self.context.io.spawn(Class::Foreground, self.clone().run_parked(id)),
                 Ok(false) => {}
@@ -151,8 +154,9 @@ impl Shard {
         let shutdown_step = self.context.shutdown_step.get();
         let acks = match partition.write_mode(acks) {
             _ if shutdown_step == ShutdownStep::ProducersStopped => return Err(ErrorCode::NotLeaderOrFollower),
-            // The handover began while the batch waited for capacity. The producer's retry will be parked.
+            // The pause began while the batch waited for capacity. The producer's retry will be parked.
             WriteMode::Paused => return Err(ErrorCode::NotLeaderOrFollower),
+            WriteMode::AwaitsController | WriteMode::Rejected => return Err(ErrorCode::NotEnoughReplicas),
             WriteMode::CommitFirst => -1,
             WriteMode::Normal => acks,
         };

@@ -104,7 +104,7 @@ impl IsrMonitor {
             for follower in replicated.followers() {
                 follower.link.schedule_send(id);
                 follower.set_lag(replicated.replica().lag_of(follower.link.broker, log));
-                follower.set_awaited(replicated.replica().handover_awaits(follower.link.broker));
+                follower.set_awaited(replicated.replica().handover_awaits(now, follower.link.broker));
             }
             replicated.replica().is_leader() && !replicated.is_active_leader()
         });

@@ -7,8 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
+use engine_metadata::metadata::elections::LogEndReport;
 use engine_metadata::metadata::partitions::IsrChange;
-use engine_replication::replication::LogView;
+use engine_replication::replication::{BrokerIncarnation, LogView};
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Instant, YieldBudget};
 use wire::protocol::ErrorCode;
@@ -20,6 +21,7 @@ use crate::log::PartitionId;
 use crate::shard::context::{ShardContext, ShutdownStep};
 use crate::shard::coordinator::Coordinators;
 use crate::shard::disk::LogStore;
+use crate::shard::message::StopNotice;
 use crate::shard::partition::Partition;
 use crate::shard::partition::replica_state::{Replicated, view};
 use crate::shard::reports::partitions::PartitionSampler;
@@ -41,6 +43,9 @@ pub(super) struct LocalReplicas {
     /// ISR changes waiting to be sent to the controller.
     isr_changes: RefCell<BTreeMap<PartitionId, IsrChange>>,
     isr_changes_notify: Notify,
+    /// Reports waiting to be sent to the controller, each with its leader epoch.
+    log_ends: RefCell<BTreeMap<PartitionId, (i32, LogEndReport)>>,
+    log_ends_notify: Notify,
 }
 
 impl LocalReplicas {
@@ -61,6 +66,8 @@ impl LocalReplicas {
             tick_notify: Notify::default(),
             isr_changes: RefCell::default(),
             isr_changes_notify: Notify::default(),
+            log_ends: RefCell::default(),
+            log_ends_notify: Notify::default(),
         }
     }
 
@@ -120,6 +127,13 @@ impl LocalReplicas {
             }
             self.queue_isr_change(id, change);
         }
+        // Stopping G2: a follower may have left for the ELR without records that are acknowledged already.
+        if is_under_min_isr
+            && replicated.replica().needs_flag()
+            && replicated.acknowledged.count_uncommitted_from(committed.high_watermark) > 0
+        {
+            self.request_flag(id, replicated);
+        }
         if replicated.update_pause(&self.context.io) {
             self.context.pause_ended.notify();
         }
@@ -174,6 +188,35 @@ impl LocalReplicas {
         if let Some(epoch) = leader_epoch {
             partition.become_leader(epoch);
         }
+    }
+
+    /// Asks the controller to flag the ELR of a partition as stale, if records with `acks=1` need that.
+    pub(super) fn request_flag(&self, id: PartitionId, replicated: &mut Replicated) {
+        if let Some(change) = replicated.replica_mut().request_flag(self.context.io.now(), self.config.timeouts) {
+            self.queue_isr_change(id, change);
+        }
+    }
+
+    /// Implements [`super::Replication::on_stop_notice`].
+    pub(super) async fn on_stop_notice(&self, notice: StopNotice) -> Vec<bool> {
+        let StopNotice { broker, incarnation, step, partitions } = notice;
+        let from = BrokerIncarnation { broker, incarnation };
+        let confirm = |(id, partition_epoch)| {
+            let now = self.context.io.now();
+            self.with_replica(id, |it, log| it.on_stop_notice(now, from, (step, partition_epoch), log)) == Some(true)
+        };
+        YieldBudget::new(&self.context.io).map(partitions, confirm).await
+    }
+
+    pub(super) fn queue_log_end(&self, id: PartitionId, leader_epoch: i32, report: LogEndReport) {
+        self.log_ends.borrow_mut().insert(id, (leader_epoch, report));
+        self.log_ends_notify.notify();
+    }
+
+    pub(super) async fn next_log_ends(&self) -> Vec<(PartitionId, i32, LogEndReport)> {
+        let all = || Some(self.log_ends.take()).filter(|reports| !reports.is_empty());
+        let reports = self.log_ends_notify.wait_until(all).await;
+        reports.into_iter().map(|(id, (leader_epoch, report))| (id, leader_epoch, report)).collect()
     }
 
     pub(super) fn queue_isr_change(&self, id: PartitionId, change: IsrChange) {

@@ -3,7 +3,8 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use engine_metadata::metadata::partitions::UNSAFE_RECOVERY_EPOCH_BUMP;
+use engine_metadata::metadata::elections::LogEndReport;
+use engine_metadata::metadata::partitions::{NO_LEADER, UNSAFE_RECOVERY_EPOCH_BUMP};
 use engine_metadata::metadata::{MetadataDelta, MetadataImage};
 use engine_replication::replication::{Metadata, Replica};
 use engine_runtime::io::{Class, YieldBudget};
@@ -134,6 +135,18 @@ impl RoleUpdater {
             self.context.io.stats().replication.isr_expands.add(isr_size.saturating_sub(before));
         }
         replicated.set_assigned(state.replicas.contains(&own));
+        // Election N1. A broker reports only once it is unfenced, because its unfencing usually brings a leader.
+        if state.leader == NO_LEADER
+            && image.compares_logs()
+            && replicated.is_assigned()
+            && replicated.replica().epoch() == state.leader_epoch
+            && image.incarnation(own) == Some(self.own.incarnation)
+            && !image.is_fenced(own)
+            && image.log_end(state, own).is_none()
+        {
+            let report = LogEndReport { broker: own, incarnation: self.own.incarnation, end: view(&log).log_end() };
+            self.replicas.queue_log_end(id, state.leader_epoch, report);
+        }
         let followers = state.replicas.iter().filter(|broker| **broker != own && replicated.replica().is_leader());
         let throttles = |broker: i32| match state.isr.contains(&broker) {
             true => Throttles::default(),

@@ -2,7 +2,8 @@
 //!
 //! Most RPCs correspond to Kafka APIs: WriteTxnMarkers, AddPartitionsToTxn, ListOffsets and the share group state APIs.
 //! The others repair corrupt data, give a new follower the log state, apply a follower's throttle, free a
-//! follower's disk space, measure consumer lag, append dead letters, and serve the rounds of mirrors.
+//! follower's disk space, measure consumer lag, append dead letters, serve the rounds of mirrors, and
+//! announce the stop of a follower.
 
 use std::io;
 
@@ -21,7 +22,7 @@ use wire::protocol::ErrorCode;
 use crate::log::PartitionId;
 use crate::shard::message::{
     LagOrigin, ListOffset, ListedOffset, LogStateRequest, MarkerPart, MirrorProgress, PartitionLag, ReclaimPart,
-    RepairRange, Reply, Request, SharePartitionIds,
+    RepairRange, Reply, Request, SharePartitionIds, StopNotice,
 };
 
 /// The body of a message between shards of different brokers.
@@ -74,6 +75,7 @@ pub(super) enum RpcRequest {
         released_starts: Vec<i64>,
     },
     MirrorOffsets(PartitionId, Box<MirroredOffsets>),
+    FollowerStops(StopNotice),
 }
 variants!(RpcRequest {
     1 => WriteMarkers(parts),
@@ -90,6 +92,8 @@ variants!(RpcRequest {
     12 => Append(id, records),
     13 => MirrorProgress { ids, #[since(V2)] released_starts },
     14 => MirrorOffsets(at, offsets),
+    #[since(V4)]
+    15 => FollowerStops(notice),
 });
 
 /// The response to an `RpcRequest`.
@@ -109,6 +113,7 @@ pub(super) enum RpcResponse {
     Append(ErrorCode),
     MirrorProgress(Vec<Option<MirrorProgress>>),
     MirrorOffsets(bool),
+    FollowerStops(Vec<bool>),
 }
 variants!(RpcResponse {
     1 => WriteMarkers(errors),
@@ -125,6 +130,8 @@ variants!(RpcResponse {
     12 => Append(error),
     13 => MirrorProgress(progress),
     14 => MirrorOffsets(is_in_use),
+    #[since(V4)]
+    15 => FollowerStops(confirmations),
 });
 
 impl RpcRequest {
@@ -158,6 +165,7 @@ impl RpcRequest {
             Request::AcquireFollowerRate(bytes) => RpcRequest::AcquireFollowerRate(bytes),
             Request::AcquireMoveRate(bytes) => RpcRequest::AcquireMoveRate(bytes),
             Request::ReclaimSpace(parts) => RpcRequest::ReclaimSpace(parts),
+            Request::FollowerStops(notice) => RpcRequest::FollowerStops(notice),
             Request::CopyRange(range) => RpcRequest::CopyRange(range),
             other => unreachable!("request cannot be sent to another broker: {other:?}"),
         }
@@ -197,6 +205,7 @@ impl RpcRequest {
             RpcRequest::AcquireFollowerRate(bytes) => Request::AcquireFollowerRate(bytes),
             RpcRequest::AcquireMoveRate(bytes) => Request::AcquireMoveRate(bytes),
             RpcRequest::ReclaimSpace(parts) => Request::ReclaimSpace(parts),
+            RpcRequest::FollowerStops(notice) => Request::FollowerStops(notice),
             RpcRequest::CopyRange(range) => Request::CopyRange(range),
         })
     }
@@ -223,6 +232,7 @@ impl RpcResponse {
             Reply::ListOffsets(offsets) => RpcResponse::ListOffsets(offsets),
             Reply::AcquireFollowerRate => RpcResponse::AcquireFollowerRate,
             Reply::ReclaimSpace(ends) => RpcResponse::ReclaimSpace(ends),
+            Reply::FollowerStops(confirmations) => RpcResponse::FollowerStops(confirmations),
             Reply::CopyRange(None) => RpcResponse::Rejected(ErrorCode::ReplicaNotAvailable),
             other => unreachable!("expected a reply to an inter-broker request, but got: {other:?}"),
         }
@@ -245,6 +255,7 @@ impl RpcResponse {
             RpcResponse::ListOffsets(offsets) => Reply::ListOffsets(offsets),
             RpcResponse::AcquireFollowerRate => Reply::AcquireFollowerRate,
             RpcResponse::ReclaimSpace(ends) => Reply::ReclaimSpace(ends),
+            RpcResponse::FollowerStops(confirmations) => Reply::FollowerStops(confirmations),
             RpcResponse::CopyRange(chunks) => Reply::CopyRange(Some(chunks)),
         }
     }
@@ -259,6 +270,7 @@ fields!(MarkerPart { id, marker, bumped });
 fields!(ReclaimPart { id, end, log_end });
 fields!(RepairRange { id, base_offset, end_offset, bytes });
 fields!(SharePartitionIds { group, ids });
+fields!(StopNotice { broker, incarnation, step, partitions });
 
 #[cfg(test)]
 mod tests {

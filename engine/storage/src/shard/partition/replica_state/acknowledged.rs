@@ -44,8 +44,12 @@ impl AcknowledgedRecords {
 
     /// Returns the number of acknowledged records at or above `offset`.
     pub(in crate::shard) fn count_from(&self, offset: i64) -> i64 {
-        let ranges = self.uncommitted.iter().chain([&self.committed]);
-        ranges.map(|range| (range.end - range.start.max(offset)).max(0)).sum()
+        self.count_uncommitted_from(offset) + count_from(&self.committed, offset)
+    }
+
+    /// Like [`AcknowledgedRecords::count_from`], for only the records with `acks=1`.
+    pub(in crate::shard) fn count_uncommitted_from(&self, offset: i64) -> i64 {
+        self.uncommitted.iter().map(|range| count_from(range, offset)).sum()
     }
 
     /// Forgets the records at or above `offset`.
@@ -53,6 +57,10 @@ impl AcknowledgedRecords {
         self.uncommitted.iter_mut().chain([&mut self.committed]).for_each(|range| range.end = range.end.min(offset));
         self.uncommitted.retain(|range| !range.is_empty());
     }
+}
+
+fn count_from(range: &Range<i64>, offset: i64) -> i64 {
+    (range.end - range.start.max(offset)).max(0)
 }
 
 #[cfg(test)]

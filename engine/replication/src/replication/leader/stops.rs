@@ -1,0 +1,138 @@
+//! The leader's part in the clean stop of a follower, and in `acks=1` below the minimum ISR size (rules G1 to G6 in
+//! `engine/docs/replication.md`).
+//!
+//! The ISR is *short* if it is below its minimum size, or will be once its stopping followers have left.
+//!
+//! Invariants:
+//! - A stopping follower gets its confirmation only when its departure fails no batch that is in the log.
+//! - While the ISR is short, `acks=1` is appended only if the controller knows that the ELR is stale.
+
+use engine_metadata::metadata::partitions::IsrChange;
+use engine_runtime::io::Instant;
+
+use super::{Leader, PendingIsrChange, Progress};
+use crate::replication::lease::LeaderLease;
+use crate::replication::message::StopStep;
+use crate::replication::{BrokerIncarnation, LogView, ReplicationTimeouts, WriteMode};
+
+/// The progress of a follower's stop.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct StopNotice {
+    step: StopStep,
+    /// The offset up to which the maximal ISR must flush before the step is confirmed, once that is known.
+    target: Option<i64>,
+    is_confirmed: bool,
+}
+
+/// The effect of stopping followers and of a small ISR on a leader's producers.
+#[derive(Debug, Default)]
+pub(super) struct WriteGuard {
+    /// True from level 4.
+    pub is_enabled: bool,
+    /// The partition's flag, as of the latest metadata.
+    pub has_stale_elr: bool,
+    is_short: bool,
+    /// True if a member of the maximal ISR has sent its final notice.
+    has_exiting_member: bool,
+    /// True if records with `acks=1` depend on the flag.
+    wants_flag: bool,
+}
+
+impl Progress {
+    fn has_exited(&self) -> bool {
+        self.stop_notice.is_some_and(|it| it.step == StopStep::Exiting && it.is_confirmed)
+    }
+}
+
+impl Leader {
+    /// Derives the guard from the followers (G1). Call it after each change of the ISR or of a notice.
+    pub(super) fn update_guard(&mut self) {
+        // A stopping broker first waits for a degraded one to rejoin, and stays a full member meanwhile.
+        let awaits_rejoin = self.followers.iter().any(|it| it.is_unwanted && !it.is_in_isr && !it.is_fenced);
+        let is_stopping = |it: &Progress| it.stop_notice.is_some() || it.is_stopping && !awaits_rejoin;
+        let mut staying = self.in_isr().filter(|it| !is_stopping(it)).count();
+        if planted!(StoppingFollowerCounts) {
+            staying = self.in_isr().count();
+        }
+        let is_exiting = |it: &Progress| it.stop_notice.is_some_and(|it| it.step == StopStep::Exiting);
+        let has_exiting_member = self.in_maximal_isr().any(is_exiting);
+        self.guard.has_exiting_member = has_exiting_member;
+        self.guard.is_short = self.guard.is_enabled && staying + 1 < self.min_isr;
+        self.guard.wants_flag &= self.guard.is_short;
+    }
+
+    /// Returns how to treat a batch with `acks` of 1 or -1 (handover H3 and H8, stopping G2 and G6).
+    pub(in crate::replication) fn write_mode(&self, acks: i16) -> WriteMode {
+        if self.target().is_some() {
+            WriteMode::Paused
+        } else if self.guard.is_short && (acks == -1 || self.has_requested_election) {
+            WriteMode::Rejected
+        } else if self.guard.has_exiting_member || self.needs_flag() {
+            WriteMode::AwaitsController
+        } else if self.has_requested_election {
+            WriteMode::CommitFirst
+        } else {
+            WriteMode::Normal
+        }
+    }
+
+    /// Returns true if batches may be waiting for this leader's state to change.
+    pub(in crate::replication) fn is_pausing(&self) -> bool {
+        self.target().is_some() || self.guard.has_exiting_member || self.awaits_flag()
+    }
+
+    pub(in crate::replication) fn needs_flag(&self) -> bool {
+        if planted!(AcksOneWithoutFlag) {
+            return false;
+        }
+        self.guard.is_short && !self.guard.has_stale_elr
+    }
+
+    pub(super) fn awaits_flag(&self) -> bool {
+        self.guard.wants_flag && self.needs_flag()
+    }
+
+    /// Implements [`crate::replication::Replica::request_flag`].
+    pub(in crate::replication) fn request_flag(
+        &mut self,
+        now: Instant,
+        timeouts: ReplicationTimeouts,
+    ) -> Option<IsrChange> {
+        if !self.needs_flag() || std::mem::replace(&mut self.guard.wants_flag, true) || self.request.is_some() {
+            return None;
+        }
+        self.request = Some(PendingIsrChange { change: self.unchanged_isr(), next_at: now });
+        self.due_request(now, timeouts)
+    }
+
+    /// Implements [`crate::replication::Replica::on_stop_notice`].
+    pub(in crate::replication) fn on_stop_notice(
+        &mut self,
+        now: Instant,
+        lease: &LeaderLease,
+        from: BrokerIncarnation,
+        (step, partition_epoch): (StopStep, i32),
+        log: LogView<'_>,
+    ) -> bool {
+        let is_current = self.partition_epoch >= partition_epoch;
+        let Some(at) = self.followers.iter().position(|it| it.peer == from) else { return is_current };
+        let known = self.followers[at].stop_notice.filter(|it| it.step >= step);
+        let mut notice = known.unwrap_or(StopNotice { step, target: None, is_confirmed: false });
+        self.followers[at].stop_notice = Some(notice);
+        self.update_guard();
+        if !is_current {
+            return false;
+        }
+        let is_member = self.in_maximal_isr().any(|it| it.peer == from);
+        notice.is_confirmed = if is_member && (self.guard.is_short || notice.step == StopStep::Exiting) {
+            let target = *notice.target.get_or_insert(log.end);
+            let is_running = |it: &&Progress| it.peer == from || !it.has_exited() && lease.is_in_contact(now, it.peer);
+            let mut running = self.in_maximal_isr().filter(is_running);
+            log.durable_end >= target && running.all(|it| it.durable_end >= Some(target))
+        } else {
+            true
+        };
+        self.followers[at].stop_notice = Some(notice);
+        notice.is_confirmed
+    }
+}

@@ -1,0 +1,1 @@
+//! Consumers read on while a partition is below its minimum ISR size.

@@ -1,0 +1,1 @@
+//! Scenarios for the descriptions of topics and for promotions.

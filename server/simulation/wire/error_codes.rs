@@ -1,0 +1,1 @@
+//! Each request version gets only the error codes that its clients know.

@@ -1,0 +1,1 @@
+//! A stopping broker answers every request that it has begun.

@@ -358,12 +358,17 @@ impl Leader {
     /// flushed.
     ///
     /// Returns `None` while the ISR is below its minimum size. Nothing may be committed then, because an eligible
-    /// leader replica (ELR) outside the ISR could be elected without the new records.
+    /// leader replica (ELR) outside the ISR could be elected without the new records. Without an ELR, as after an unclean
+    /// election, the leader still commits the records that it has inherited, so that consumers can read them.
     ///
     /// See rule R7 in `engine/docs/replication.md`.
     pub(super) fn committable_end(&self, log: LogView<'_>) -> Option<i64> {
         let ends = self.in_maximal_isr().map(|follower| follower.durable_end.unwrap_or(0));
-        self.has_enough_replicas().then(|| ends.fold(log.durable_end, i64::min))
+        if self.has_enough_replicas() {
+            return Some(ends.fold(log.durable_end, i64::min));
+        }
+        let has_elr = self.followers.iter().any(|follower| follower.is_in_elr);
+        (!has_elr).then(|| ends.fold(log.durable_end.min(self.epoch_start), i64::min))
     }
 
     pub(super) fn has_followers(&self) -> bool {

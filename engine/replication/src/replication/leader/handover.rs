@@ -147,7 +147,8 @@ impl Leader {
         }
         let target = target.unwrap_or(log.end);
         let missing = || self.in_maximal_isr().filter(|it| it.durable_end < Some(target));
-        let mut is_flushed = log.durable_end >= target && missing().next().is_none();
+        let awaits_follower = missing().next().is_some();
+        let mut is_flushed = log.durable_end >= target && !awaits_follower;
         if planted!(HandoverBeforeFlush) {
             is_flushed = true;
         }
@@ -159,7 +160,8 @@ impl Leader {
             return None;
         }
         let is_report_due = match kind {
-            HandoverKind::Required => now.since(reported_at) >= PROGRESS_INTERVAL,
+            // If only its own disk hangs, the leader stays silent. A forced election then loses nothing.
+            HandoverKind::Required => awaits_follower && now.since(reported_at) >= PROGRESS_INTERVAL,
             HandoverKind::Optional => is_blocked && now.since(reported_at) >= MAX_OPTIONAL_STALL,
             HandoverKind::SlowDisk => false,
         };

@@ -107,6 +107,7 @@ cases! {
     a_dropped_zero_copy_send_keeps_its_buffer,
     a_blocked_write_releases_shared_buffers,
     shutdown_wakes_readers_at_both_ends,
+    a_half_closed_stream_still_reads,
     a_dropped_stream_reaches_the_peer,
     peer_close_is_detected_with_unread_data,
     a_dropped_accept_takes_one_connection_at_most,
@@ -595,6 +596,23 @@ async fn shutdown_wakes_readers_at_both_ends(io: Io, _: Arc<World>) {
         assert_eq!(end.await, Some(0));
     }
     assert!(server.write(vec![Bytes::from_static(b"late")]).await.is_err());
+}
+
+async fn a_half_closed_stream_still_reads(io: Io, _: Arc<World>) {
+    on_core_0!(io);
+    let (server, client) = pair(&io).await;
+    server.write(vec![Bytes::from_static(b"a")]).await.unwrap();
+    server.half_close();
+    assert!(server.write(vec![Bytes::from_static(b"late")]).await.is_err());
+    for expected in [1, 0] {
+        assert_eq!(client.read(BytesMut::with_capacity(8)).await.0.unwrap(), expected);
+    }
+    client.write(vec![Bytes::from_static(b"b")]).await.unwrap();
+    assert_eq!(server.read(BytesMut::with_capacity(8)).await.0.unwrap(), 1);
+    client.write(vec![vec![0; 100].into()]).await.unwrap();
+    client.half_close();
+    server.discard_input(8).await;
+    assert_eq!((server.unread_bytes(), server.is_peer_closed()), (0, true));
 }
 
 async fn a_dropped_stream_reaches_the_peer(io: Io, _: Arc<World>) {

@@ -35,6 +35,7 @@ use engine_storage::shard::SubjectIds;
 use wire::protocol::MAX_ELEMENTS;
 
 use crate::core_chooser::CoreChooser;
+use crate::drain::ExitHolds;
 use crate::http_memory::HttpMemory;
 use crate::large_requests::LargeRequestPool;
 use crate::limits;
@@ -82,6 +83,8 @@ pub struct SharedState {
     pub listening: AtomicBool,
     /// Whether shutdown has been requested.
     pub stopping: AtomicBool,
+    /// The connections and HTTP requests for which a stopping node waits.
+    pub exit_holds: ExitHolds,
     /// Whether shutdown has completed.
     pub stopped: AtomicBool,
     /// Whether a SIGHUP has arrived since the certificates were last reloaded.

@@ -26,6 +26,7 @@ pub mod client;
 pub mod connection;
 mod core_chooser;
 pub mod dispatch;
+pub mod drain;
 pub mod handlers;
 pub mod health;
 pub mod http_memory;

@@ -300,6 +300,13 @@ pub const MIN_REAUTHENTICATION_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a closing connection waits to send the TLS `close_notify` alert.
 pub const CLOSE_NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long a stopping node discards a client's input after its last response, if the client does not close its end.
+pub const STOP_LINGER_TIME: Duration = Duration::from_millis(200);
+
+/// How long a stopping node waits for its clients: once before its shards stop, so that started requests can succeed,
+/// and once afterwards, for the responses that a slow disk has delayed.
+pub const STOP_RESPONSE_TIME: Duration = Duration::from_millis(350);
+
 /// Interval between reloads of the key and certificate files.
 pub const TLS_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 

@@ -209,8 +209,9 @@ async fn serve_until_stopped(
         broker.io().spawn(Class::Maintenance, engine::node::remote_admin::run_backups(broker.core.clone()));
     } else {
         wait_for(&broker.core, &shared.stopping).await;
-        close(&broker, &connections);
+        stop_requests(&broker, &connections);
         wait_for(&broker.core, &shared.stopped).await;
+        connections.close_all();
         return Ok(());
     }
     let mut sockets = Vec::new();
@@ -243,9 +244,20 @@ async fn serve_until_stopped(
         broker.core.controlled_shutdown().await;
     }
     shared.stopping.store(true, Ordering::Release);
-    close(&broker, &connections);
+    broker.core.signal_serving_cores();
+    stop_requests(&broker, &connections);
+    shared.exit_holds.wait_for_release(broker.io(), limits::STOP_RESPONSE_TIME).await;
     let is_clean = broker.core.stop().await;
+    let unfinished = shared.exit_holds.wait_for_release(broker.io(), limits::STOP_RESPONSE_TIME).await;
+    if unfinished > 0 {
+        tracing::info!(
+            connections = unfinished,
+            "closing connections whose clients have not received all responses; they may send those requests again"
+        );
+    }
     shared.stopped.store(true, Ordering::Release);
+    broker.core.signal_serving_cores();
+    connections.close_all();
     if !is_clean {
         return Err(FatalError::UncleanShutdown);
     }
@@ -274,10 +286,11 @@ async fn register(broker: &Broker, listened_on: &[SocketAddr]) -> Result<(), Fat
     }
 }
 
-/// Waits until another core sets `flag`. Polls infrequently, since shutdown is not latency-sensitive.
+/// Waits until core 0 sets `flag`. Core 0 signals the cores that serve connections, and a metadata core polls.
 async fn wait_for(core: &Core, flag: &AtomicBool) {
     while !flag.load(Ordering::Acquire) {
-        core.io().sleep(limits::REAPER_INTERVAL).await;
+        let signals = core.signals();
+        core.io().timeout(limits::REAPER_INTERVAL, signals.notified_since(signals.generation())).await;
     }
 }
 
@@ -289,9 +302,10 @@ async fn receive_connections(broker: Rc<Broker>, connections: Rc<Connections>) {
     }
 }
 
-fn close(broker: &Broker, connections: &Connections) {
+/// Makes this core's listeners and connections act on `SharedState::stopping`.
+fn stop_requests(broker: &Broker, connections: &Connections) {
     broker.stopping.notify();
-    connections.close_all();
+    connections.end_waits();
 }
 
 /// Registers the core's statistics for the metrics page and starts its liveness heartbeat.

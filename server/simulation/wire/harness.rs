@@ -76,14 +76,29 @@ impl TestBroker {
         self.restart();
     }
 
+    /// Restarts with `count` cores that only serve connections.
+    pub(crate) fn restart_with_network_cores(&self, count: usize) {
+        *self.0.network_cores.borrow_mut() = Box::new(move || count);
+        self.restart();
+    }
+
     /// Shuts down cleanly and restarts.
     pub(crate) fn restart(&self) {
-        self.0.world.stop(self.0.broker);
-        assert!(
-            self.0.world.run_until(Duration::from_secs(60), || !self.0.world.is_running(self.0.broker)),
-            "the broker did not stop"
-        );
+        self.stop_until(|| !self.0.world.is_running(self.0.broker));
         self.start();
+    }
+
+    /// Begins a clean shutdown, and returns the time until `has_stopped` is true.
+    pub(crate) fn stop_until(&self, has_stopped: impl Fn() -> bool) -> Duration {
+        let began = self.0.world.now();
+        self.0.world.stop(self.0.broker);
+        assert!(self.0.world.run_until(Duration::from_secs(60), has_stopped), "the broker did not stop");
+        self.0.world.now().since(began)
+    }
+
+    /// Leaves no free space on the broker's disks.
+    pub(crate) fn fill_disks(&self) {
+        self.0.fill_disks(None, 0);
     }
 
     /// Copies the disk, runs `action`, and then restarts on the copy.

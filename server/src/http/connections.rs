@@ -78,10 +78,7 @@ impl OpenConnection {
     pub(super) async fn respond(&self, handler: impl Future<Output = Response>) -> Response {
         let refusal = async {
             self.cancelled.notified().await;
-            let headers = [(CONNECTION, "close"), (CONTENT_TYPE, "application/json"), (RETRY_AFTER, "1")];
-            let message = "The node has too many requests. This one may have taken effect. Try again.";
-            let body = serde_json::json!({ "error_code": 503, "message": message });
-            (StatusCode::SERVICE_UNAVAILABLE, headers, body.to_string()).into_response()
+            last_response("The node has too many requests. This one may have taken effect. Try again.")
         };
         or(handler, refusal).await
     }
@@ -90,6 +87,13 @@ impl OpenConnection {
     pub(super) fn should_close(&self) -> bool {
         self.has_queue.load(Ordering::Relaxed)
     }
+}
+
+/// Returns a response with the status 503 that ends its connection.
+pub(super) fn last_response(message: &str) -> Response {
+    let headers = [(CONNECTION, "close"), (CONTENT_TYPE, "application/json"), (RETRY_AFTER, "1")];
+    let body = serde_json::json!({ "error_code": 503, "message": message });
+    (StatusCode::SERVICE_UNAVAILABLE, headers, body.to_string()).into_response()
 }
 
 /// Keeps the connection of `request` open until the response.

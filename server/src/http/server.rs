@@ -2,6 +2,8 @@
 //!
 //! A client gets `READ_TIMEOUT` for the TLS handshake and for the head of each request, and `WRITE_TIMEOUT` to take
 //! each response. `connections` limits their number.
+//!
+//! A stopping node rejects the requests that can change something, and waits for the responses of those that have begun.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -9,7 +11,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -23,6 +26,7 @@ use axum::http::{HeaderName, HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get};
 use corelog_broker::broker::BrokerConfig;
+use corelog_broker::drain::ExitHold;
 use corelog_broker::limits::ACCEPT_PAUSE;
 use corelog_broker::security::tls::Tls;
 use engine::node::Message;
@@ -41,7 +45,7 @@ use tower_service::Service;
 use super::api::service::{Api, peer_of};
 use super::assets;
 use super::body::{CONTENT_TYPE_EVENTS, header_text};
-use super::connections::{Connections, OpenConnection, Phase};
+use super::connections::{Connections, OpenConnection, Phase, last_response};
 use super::monitoring::Monitoring;
 use super::origin::check_host;
 use super::problem::Problem;
@@ -305,13 +309,22 @@ impl Server {
         let mut peer = HttpPeer { address, local, bound, has_tls: false, certified: BTreeMap::new() };
         let stream = timeout(READ_TIMEOUT, self.secure(stream, &mut peer)).await??;
         let (peer, router, connection) = (Arc::new(peer), self.router.clone(), connection.clone());
+        let unflushed = Arc::new(UnflushedResponse::default());
+        let stream = TimedStream { stream, deadline: None, unflushed: unflushed.clone() };
+        let config = self.config.clone();
         let service = hyper::service::service_fn(move |mut request: Request<Incoming>| {
+            let exit_hold = (!request.method().is_safe()).then(|| config.shared.exit_holds.add());
+            let is_too_late = exit_hold.is_some() && config.shared.stopping.load(Ordering::Acquire);
+            let unflushed = unflushed.clone();
             request.extensions_mut().insert(peer.clone());
             request.extensions_mut().insert(connection.clone());
             let (response, connection) = (router.clone().call(request.map(Body::new)), connection.clone());
             async move {
                 connection.enter(Phase::Open);
                 let handler = async {
+                    if is_too_late {
+                        return last_response("The node is stopping. This request has had no effect. Try again.");
+                    }
                     let Ok(response) = response.await;
                     response
                 };
@@ -321,6 +334,9 @@ impl Server {
                 if connection.should_close() {
                     response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
                 }
+                if !is_too_late {
+                    unflushed.set(exit_hold);
+                }
                 Ok::<_, Infallible>(with_security_headers(response))
             }
         });
@@ -328,9 +344,7 @@ impl Server {
         http.timer(TokioTimer::new()).header_read_timeout(READ_TIMEOUT).max_buf_size(MAX_HEAD_BYTES);
         // Queued buffers keep their charges until they are written. `nc` closes its direction after the request.
         http.writev(true).half_close(true).title_case_headers(true);
-        http.serve_connection(TokioIo::new(TimedStream { stream, deadline: None }), service)
-            .await
-            .map_err(io::Error::other)
+        http.serve_connection(TokioIo::new(stream), service).await.map_err(io::Error::other)
     }
 
     /// Performs the TLS handshake, if the port requires one or the client begins one.
@@ -360,11 +374,22 @@ trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
+/// Delays the node's exit from the end of a request's handler until the response has been written.
+#[derive(Default)]
+struct UnflushedResponse(Mutex<Option<ExitHold>>);
+
+impl UnflushedResponse {
+    fn set(&self, exit_hold: Option<ExitHold>) {
+        *self.0.lock().expect("the lock of a response's hold is not poisoned") = exit_hold;
+    }
+}
+
 /// A stream that fails if a write has had to wait, and no flush has completed within [`WRITE_TIMEOUT`]. hyper flushes
 /// only after it has written everything, so a client cannot extend the time by reading slowly.
 struct TimedStream {
     stream: Box<dyn ByteStream>,
     deadline: Option<Pin<Box<Sleep>>>,
+    unflushed: Arc<UnflushedResponse>,
 }
 
 impl TimedStream {
@@ -408,6 +433,7 @@ impl AsyncWrite for TimedStream {
         let result = Pin::new(&mut self.stream).poll_flush(cx);
         if result.is_ready() {
             self.deadline = None;
+            self.unflushed.set(None);
         }
         self.timed(cx, result)
     }

@@ -51,6 +51,7 @@ mod security;
 mod setting_limit;
 mod staging;
 mod startup_errors;
+mod stopping;
 mod supervisor;
 mod tiered;
 mod txn_command;

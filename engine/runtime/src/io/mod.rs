@@ -723,6 +723,25 @@ impl Stream {
         backend!(socket, StreamBackend, stream => stream.shutdown())
     }
 
+    /// Shuts down the outgoing direction. The peer reads the data that has been written, and then the end of the stream.
+    #[inline]
+    pub fn half_close(&self) {
+        let socket = &self.socket;
+        backend!(socket, StreamBackend, stream => stream.half_close())
+    }
+
+    /// Reads and drops incoming data, in pieces of `piece_bytes`, until its end or an error. It bypasses TLS, so no
+    /// other read may follow.
+    ///
+    /// A socket that is closed with unread data sends a reset, which can discard the data that the peer has yet to read.
+    pub async fn discard_input(&self, piece_bytes: usize) {
+        let mut buffer = BytesMut::with_capacity(piece_bytes);
+        while let (Ok(1..), filled) = self.socket.read_up_to(buffer, piece_bytes).await {
+            buffer = filled;
+            buffer.clear();
+        }
+    }
+
     /// Returns true if the peer has closed or reset the connection, even if received data is still unread. Costs a
     /// system call.
     #[inline]

@@ -5,6 +5,10 @@
 //! together with any others that are ready. Ordinary Produce requests take a synchronous shortcut through both tasks;
 //! see [`handlers::produce`].
 //!
+//! When the node stops, no further request starts, and those that wait for records or members end. The writer sends the
+//! remaining responses and half-closes the socket. The reader discards input until the client closes its end, or for
+//! [`limits::STOP_LINGER_TIME`].
+//!
 //! Invariants:
 //! - Responses are sent in request order.
 //! - Consecutive Produce requests may run concurrently, as may consecutive OffsetCommit requests, and Fetch requests
@@ -106,7 +110,11 @@ struct RequestWindow {
     /// The kind of request that the connection has in flight: Produce, Fetch, OffsetCommit or other. Determines whether a new request
     /// may run concurrently. Meaningless while no request is in flight.
     concurrency: Concurrency,
+    /// Whether the reader has admitted a request that is not yet in `queue`.
+    is_starting: bool,
     reader_done: bool,
+    /// Whether the reader has finished, and has no input left to discard.
+    input_done: bool,
     writer_done: bool,
 }
 
@@ -171,12 +179,19 @@ pub async fn serve(broker: Rc<Broker>, connections: Rc<Connections>, stream: Str
 async fn serve_requests(connection: Rc<Connection>, authenticator: Option<Box<Authenticator>>) {
     let Connection { broker, connections, .. } = &*connection;
     connections.add(&connection);
+    let _exit_hold = broker.config.shared.exit_holds.add();
     if !broker.is_stopping() {
         broker.io().spawn(Class::Foreground, write_responses(connection.clone()));
         let Err(close_reason) = connection.read_requests(authenticator).await;
         connection.report(&close_reason);
         connection.client.advance_state(ClientState::Closing);
         connection.window.borrow_mut().reader_done = true;
+        connection.changed.notify();
+        if broker.is_stopping() {
+            let piece_bytes = connections.read_ahead(broker).min(limits::MAX_IDLE_READ_BYTES);
+            Box::pin(connection.stream.discard_input(piece_bytes)).await;
+        }
+        connection.window.borrow_mut().input_done = true;
         connection.changed.notify();
         connection.changed.wait_until(|| connection.window.borrow().writer_done.then_some(())).await;
     }
@@ -192,7 +207,9 @@ impl Connection {
             in_flight: 0,
             in_flight_bytes: 0,
             concurrency: Concurrency::Barrier,
+            is_starting: false,
             reader_done: false,
+            input_done: false,
             writer_done: false,
         };
         let last_active = Cell::new(broker.io().now());
@@ -282,7 +299,7 @@ impl Connection {
                 authenticator.as_mut().filter(|authenticator| authenticator.expects_raw_token())
             {
                 let (frame, _reservation) = reader.take_frame();
-                self.admit(Concurrency::Barrier, frame.len()).await?;
+                self.admit_to_start(Concurrency::Barrier, frame.len()).await?;
                 let response = Box::pin(authenticator.handle_raw_token(&self.broker, &self.client, &frame)).await;
                 self.push(PendingResponse::Ready(Some(response)), frame.len());
             } else if let Some(context) = self.try_start(reader.take_frame(), authenticator.as_deref_mut())? {
@@ -322,7 +339,7 @@ impl Connection {
         authenticator: Option<&mut Authenticator>,
     ) -> Result<(), CloseReason> {
         let (broker, bytes) = (&self.broker, context.size() - PREFIX_BYTES);
-        self.admit(context.concurrency(), bytes).await?;
+        self.admit_to_start(context.concurrency(), bytes).await?;
         self.unmuted().await;
         let pending = match authenticator.filter(|authenticator| !authenticator.permits(&context, broker.io().now())) {
             Some(authenticator) => Box::pin(authenticator.reply(broker, &context))
@@ -347,6 +364,7 @@ impl Connection {
             self.changed.notify();
         }
         let mut window = self.window.borrow_mut();
+        window.is_starting = false;
         window.in_flight += 1;
         window.in_flight_bytes += bytes;
         window.queue.push_back(request);
@@ -391,12 +409,24 @@ impl Connection {
         admitted
     }
 
-    /// Returns true if a request of `bytes` bytes may start now. Fails if the connection has closed.
+    /// Like [`Self::admit`], and keeps the writer of a stopping node waiting until the request has been pushed.
+    async fn admit_to_start(&self, concurrency: Concurrency, bytes: usize) -> Result<(), CloseReason> {
+        self.admit(concurrency, bytes).await?;
+        self.window.borrow_mut().is_starting = true;
+        Ok(())
+    }
+
+    /// Returns true if no further request will start, because the connection has closed or the node is stopping.
+    fn rejects_requests(&self) -> bool {
+        self.window.borrow().writer_done || self.is_evicted.get() || self.broker.is_stopping()
+    }
+
+    /// Returns true if a request of `bytes` bytes may start now. Fails if it never will.
     fn try_admit(&self, concurrency: Concurrency, bytes: usize) -> Result<bool, CloseReason> {
-        let mut window = self.window.borrow_mut();
-        if window.writer_done || self.is_evicted.get() {
+        if self.rejects_requests() {
             return Err(CloseReason::Closed);
         }
+        let mut window = self.window.borrow_mut();
         let is_admitted = window.admits(concurrency, bytes);
         if is_admitted {
             window.concurrency = concurrency;
@@ -446,9 +476,12 @@ impl Connection {
     }
 
     /// Waits for the response to the connection's oldest in-flight request. Returns `None` once no requests remain and
-    /// no more will be read from the socket.
+    /// no more will start.
     async fn oldest_response(&self) -> Option<Response> {
-        let is_done = || self.window.borrow().reader_done && self.window.borrow().queue.is_empty();
+        let is_done = || {
+            let window = self.window.borrow();
+            window.queue.is_empty() && (window.reader_done || !window.is_starting && self.broker.is_stopping())
+        };
         let oldest = || self.pop_oldest().map(Some).or_else(|| is_done().then_some(None));
         let mut started = self.changed.wait_until(oldest).await?;
         self.awaiting_since.set(Some(self.broker.io().coarse_now()));
@@ -587,6 +620,11 @@ async fn write_responses(connection: Rc<Connection>) {
     if connection.stream.has_tls() {
         connection.broker.io().timeout(limits::CLOSE_NOTIFY_TIMEOUT, connection.stream.send_close_notify()).await;
     }
+    if connection.broker.is_stopping() {
+        connection.stream.half_close();
+        let discarded = connection.changed.wait_until(|| connection.window.borrow().input_done.then_some(()));
+        connection.broker.io().timeout(limits::STOP_LINGER_TIME, discarded).await;
+    }
     connection.window.borrow_mut().writer_done = true;
     connection.stream.shutdown();
     connection.changed.notify();
@@ -669,6 +707,14 @@ impl Connections {
     /// Returns the client of each open connection.
     pub(crate) fn clients(&self) -> Vec<Rc<Client>> {
         self.open.borrow().values().filter_map(|connection| Some(connection.upgrade()?.client.clone())).collect()
+    }
+
+    /// Ends the requests that wait for records or members, and lets each connection see that the node is stopping.
+    pub fn end_waits(&self) {
+        for connection in self.list() {
+            connection.client.advance_state(ClientState::Closing);
+            connection.changed.notify();
+        }
     }
 
     /// Closes all connections.

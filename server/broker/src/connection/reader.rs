@@ -180,7 +180,7 @@ impl<'a> FrameReader<'a> {
         let connection = self.connection;
         let arrived = || self.buffer.len() + connection.stream.unread_bytes();
         let is_incomplete = connection.stream.is_peer_closed() && arrived() < PREFIX_BYTES + size;
-        is_incomplete || connection.is_evicted.get() || connection.window.borrow().writer_done
+        is_incomplete || connection.rejects_requests()
     }
 
     /// Returns the size in bytes of the next piece of a partially received request. A request is read piece by piece,

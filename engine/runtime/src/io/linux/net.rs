@@ -167,6 +167,12 @@ impl LinuxStream {
         let _ = self.socket.shutdown(Shutdown::Both);
     }
 
+    /// Shuts down the outgoing direction; see [`crate::io::Stream::half_close`].
+    pub(crate) fn half_close(&self) {
+        // An error means that the connection is already closed.
+        let _ = self.socket.shutdown(Shutdown::Write);
+    }
+
     /// Returns true if the peer has closed the connection; see [`crate::io::Stream::is_peer_closed`].
     pub(crate) fn is_peer_closed(&self) -> bool {
         system::is_peer_closed(self.socket.as_fd())

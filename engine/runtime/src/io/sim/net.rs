@@ -69,6 +69,8 @@ struct End {
     open: bool,
     /// Whether `shutdown` was called on this endpoint.
     shut: bool,
+    /// Whether this endpoint has ended its outgoing direction, alone or by `shutdown`.
+    half_closed: bool,
     /// Whether this endpoint has received a connection reset.
     reset: bool,
 }
@@ -288,6 +290,11 @@ impl SimStream {
         self.0.io.sim.shut_stream(self.0.connection, self.0.side);
     }
 
+    /// Shuts down the outgoing direction; see [`crate::io::Stream::half_close`].
+    pub(crate) fn half_close(&self) {
+        self.0.io.sim.half_close_stream(self.0.connection, self.0.side);
+    }
+
     /// Returns true if the peer has closed the connection; see [`crate::io::Stream::is_peer_closed`].
     pub(crate) fn is_peer_closed(&self) -> bool {
         let net = self.0.io.sim.net.borrow();
@@ -449,7 +456,14 @@ impl Sim {
         }
         let local = if to.ip().is_loopback() { to.ip() } else { address_of(NodeId(io.node)) };
         let from = SocketAddr::new(local, net.port());
-        let end = |node: usize, address: SocketAddr| End { node, address, open: true, shut: false, reset: false };
+        let end = |node: usize, address: SocketAddr| End {
+            node,
+            address,
+            open: true,
+            shut: false,
+            half_closed: false,
+            reset: false,
+        };
         let window = 16_384 << net.random.below(6);
         let connection =
             Connection { ends: [end(io.node, from), end(node, to)], pipes: [Pipe::new(window), Pipe::new(window)] };
@@ -530,7 +544,7 @@ impl Sim {
         }
         let errno = self.net.borrow().connections.get(&id).map_or(Some(libc::ECONNRESET), |connection| {
             let end = &connection.ends[side];
-            if end.reset { Some(libc::ECONNRESET) } else { end.shut.then_some(libc::EPIPE) }
+            if end.reset { Some(libc::ECONNRESET) } else { end.half_closed.then_some(libc::EPIPE) }
         });
         if let Some(code) = errno {
             return done.send((Err(os_error(code)), chunks));
@@ -732,16 +746,23 @@ impl Sim {
     }
 
     fn shut_stream(&self, id: u64, side: usize) {
+        if let Some(connection) = self.net.borrow_mut().connections.get_mut(&id) {
+            connection.ends[side].shut = true;
+        }
+        self.half_close_stream(id, side);
+        self.pump_readers(id, 1 - side);
+    }
+
+    fn half_close_stream(&self, id: u64, side: usize) {
         {
             let mut net = self.net.borrow_mut();
             let Some(connection) = net.connections.get_mut(&id) else { return };
             let end = &mut connection.ends[side];
-            if std::mem::replace(&mut end.shut, true) || end.reset {
+            if std::mem::replace(&mut end.half_closed, true) || end.reset {
                 return;
             }
         }
         self.transmit_final(id, side, Item::End);
-        self.pump_readers(id, 1 - side);
     }
 
     /// Closes one side of a connection after its last handle was dropped.
@@ -757,7 +778,7 @@ impl Sim {
             }
             // As in TCP, closing with unread data sends a reset.
             let unread = !connection.pipes[1 - side].arrived.is_empty();
-            final_item = match (end.reset, unread, end.shut) {
+            final_item = match (end.reset, unread, end.half_closed) {
                 (true, ..) => None,
                 (_, true, _) => Some(Item::Reset),
                 (.., true) => None,
@@ -790,6 +811,7 @@ impl Sim {
                 for side in 0..2 {
                     if connection.ends[side].node == node && connection.ends[side].open {
                         connection.ends[side].shut = true;
+                        connection.ends[side].half_closed = true;
                         sides.push((*id, side));
                     }
                 }

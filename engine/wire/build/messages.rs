@@ -262,6 +262,9 @@ fn write_field(message: &Message, s: &Struct, field: &Field) -> String {
     if field.rust_name() == "throttle_time_ms" {
         return format!("e.throttle_time({access})");
     }
+    if field.rust_name().ends_with("error_code") {
+        return format!("e.error_code({access})");
+    }
     if field.shared {
         return format!("e.shared_array(&{access}, version, flexible, |e, x| x.write(e, version))");
     }

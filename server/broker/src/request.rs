@@ -463,6 +463,7 @@ impl RequestContext {
     fn encode<'r>(&self, encoder: &mut Encoder, response: &impl Message<'r>, version: i16) -> Duration {
         let throttle = self.charge_time();
         encoder.throttle(i32::try_from(throttle.as_millis()).unwrap_or(i32::MAX));
+        encoder.respond_to(self.api_key, version);
         ResponseHeader { correlation_id: self.correlation_id }.encode(encoder, self.api_key, version);
         response.encode(encoder, version);
         throttle

@@ -11,6 +11,7 @@ use smallvec::SmallVec;
 use super::decoder::MAX_STRING_BYTES;
 use super::message::Message;
 use super::types::{Records, Shared, Uuid};
+use super::{ApiKey, ErrorCode};
 
 /// An error in encoding a message. All variants indicate a bug in the code that built the message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -66,6 +67,8 @@ pub struct Encoder {
     /// The quota throttle time to report to the client, in milliseconds. If a response's own `ThrottleTimeMs` is lower,
     /// this value is written instead.
     throttle_time_ms: i32,
+    /// The API and version for which error codes are translated, if any.
+    request: Option<(ApiKey, i16)>,
     error: Option<EncodeError>,
 }
 
@@ -74,7 +77,7 @@ impl Encoder {
     #[expect(clippy::new_without_default, reason = "neither the framed nor the unframed encoder is a natural default")]
     pub fn new() -> Self {
         let small = Vec::with_capacity(INITIAL_CAPACITY);
-        Encoder { small, spliced: SmallVec::new(), framed: false, throttle_time_ms: 0, error: None }
+        Encoder { small, spliced: SmallVec::new(), framed: false, throttle_time_ms: 0, request: None, error: None }
     }
 
     /// Creates an encoder for a complete frame. The int32 size prefix is filled in by `finish`.
@@ -91,7 +94,8 @@ impl Encoder {
     /// If the contents include record batches or shared arrays, which an encoder does not copy.
     pub fn append_frame(buffer: &mut Vec<u8>, write: impl FnOnce(&mut Self)) -> Result<(), EncodeError> {
         let (start, small) = (buffer.len(), std::mem::take(buffer));
-        let mut encoder = Encoder { small, spliced: SmallVec::new(), framed: false, throttle_time_ms: 0, error: None };
+        let mut encoder =
+            Encoder { small, spliced: SmallVec::new(), framed: false, throttle_time_ms: 0, request: None, error: None };
         encoder.i32(0);
         write(&mut encoder);
         assert!(encoder.spliced.is_empty(), "a frame that is appended to a buffer must be contiguous");
@@ -111,6 +115,23 @@ impl Encoder {
     /// that is greater.
     pub(super) fn throttle_time(&mut self, time_ms: i32) {
         self.i32(if self.throttle_time_ms > 0 { time_ms.max(self.throttle_time_ms) } else { time_ms });
+    }
+
+    /// Makes the responses encoded from now on have only error codes that the clients of `version` of `api` understand.
+    pub fn respond_to(&mut self, api: ApiKey, version: i16) {
+        self.request = Some((api, version));
+    }
+
+    /// Writes an error code, translated by [`ErrorCode::for_version`] after a call of `respond_to`.
+    #[inline]
+    pub(super) fn error_code(&mut self, code: i16) {
+        self.i16(if code == ErrorCode::None.code() { code } else { self.translate(code) });
+    }
+
+    #[cold]
+    fn translate(&self, code: i16) -> i16 {
+        let known = ErrorCode::from_code(code).zip(self.request);
+        known.map_or(code, |(error, (api, version))| error.for_version(api, version).code())
     }
 
     /// Returns an upper limit on the number of chunks in the output so far.

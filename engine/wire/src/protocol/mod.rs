@@ -48,6 +48,7 @@ mod api_error;
 pub mod decoder;
 pub mod encoder;
 pub mod error;
+mod error_versions;
 pub mod frame;
 pub mod header;
 mod inline_vec;

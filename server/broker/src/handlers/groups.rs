@@ -33,8 +33,6 @@ use crate::working_memory::{bytes_left, charge};
 const NULLABLE_PROTOCOL_VERSION: i16 = 7;
 /// First LeaveGroup version that carries a list of members.
 const BATCHED_LEAVE_VERSION: i16 = 3;
-/// First DescribeGroups version that returns GROUP_ID_NOT_FOUND for an unknown group.
-const GROUP_NOT_FOUND_VERSION: i16 = 6;
 /// The most memory that a further mention of a group adds to a description, in bytes. The members are shared, so only
 /// the group's id and protocol names count, each before and after encoding.
 const MAX_REPEATED_GROUP_BYTES: usize = 16 << 10;
@@ -129,10 +127,6 @@ pub async fn sync(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
     let response =
         match send_and_await_members(broker, context, &group, GroupRequest::Sync(request.into_static())).await? {
             coordinator::Reply::Group(GroupReply::Sync(response)) => response,
-            // Clients treat this error as fatal in a SyncGroup response. Make them rejoin instead, as Kafka does.
-            coordinator::Reply::Rejected(ErrorCode::CoordinatorLoadInProgress) => {
-                SyncGroupResponse { error_code: ErrorCode::RebalanceInProgress.code(), ..Default::default() }
-            }
             other => SyncGroupResponse { error_code: rejection_code(&other), ..Default::default() },
         };
     context.respond(&response)
@@ -148,8 +142,6 @@ pub async fn heartbeat(broker: &Rc<Broker>, context: &RequestContext) -> Result<
     let group_request = GroupRequest::Heartbeat(request.into_static());
     let error_code = match authorize_and_send(broker, context, Operation::Read, &group, group_request).await? {
         coordinator::Reply::Group(GroupReply::Heartbeat(error)) => error.code(),
-        // Membership is unknown while the coordinator loads, so assume the member is valid.
-        coordinator::Reply::Rejected(ErrorCode::CoordinatorLoadInProgress) => ErrorCode::None.code(),
         other => rejection_code(&other),
     };
     context.respond(&HeartbeatResponse { error_code, ..Default::default() })
@@ -189,11 +181,8 @@ pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<R
     let unknown =
         |id: &str, error_code| DescribedGroup { error_code, group_id: id.to_owned().into(), ..Default::default() };
     let finish = |group: &mut DescribedGroup<'static>| {
-        if context.version < GROUP_NOT_FOUND_VERSION && group.error_code == ErrorCode::GroupIdNotFound.code() {
-            group.error_code = 0;
-            group.error_message = None;
-        }
-        if request.include_authorized_operations && group.error_code == 0 {
+        let sent = ErrorCode::from_code(group.error_code).map(|it| it.for_version(context.api_key, context.version));
+        if request.include_authorized_operations && sent == Some(ErrorCode::None) {
             group.authorized_operations = authorized_operations(broker, context, Resource::Group(&group.group_id));
         }
     };

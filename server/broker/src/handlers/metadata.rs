@@ -350,7 +350,7 @@ impl PartitionView {
 pub async fn describe_cluster(broker: &Broker, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: DescribeClusterRequest = context.decode()?;
     let own = context.client.endpoint_type();
-    let allowed = check_endpoint_type(own, request.endpoint_type, context.version).and_then(|()| match own {
+    let allowed = check_endpoint_type(own, request.endpoint_type).and_then(|()| match own {
         EndpointType::Broker => Ok(()),
         EndpointType::Controller => authorize_cluster(broker, context, Operation::Alter),
     });
@@ -381,11 +381,11 @@ pub async fn describe_cluster(broker: &Broker, context: &RequestContext) -> Resu
     })
 }
 
-fn check_endpoint_type(own: EndpointType, requested: i8, version: i16) -> Result<(), ApiError> {
+fn check_endpoint_type(own: EndpointType, requested: i8) -> Result<(), ApiError> {
     let mismatch = |is, wanted| {
         let reason =
             format!("The request was sent to an endpoint of type {is}, but we wanted an endpoint of type {wanted}");
-        ApiError::new(if version == 0 { ErrorCode::InvalidRequest } else { ErrorCode::MismatchedEndpointType }, reason)
+        ApiError::new(ErrorCode::MismatchedEndpointType, reason)
     };
     match own {
         _ if requested == own as i8 => Ok(()),

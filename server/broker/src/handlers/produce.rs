@@ -49,8 +49,6 @@ const ADMIN_CLIENT: &str = "__admin_client";
 
 /// First Produce version in which the broker adds partitions to the transaction implicitly (KIP-890).
 const IMPLICIT_ADD_VERSION: i16 = 12;
-/// First Produce version whose clients understand TRANSACTION_ABORTABLE.
-const ABORTABLE_ERROR_VERSION: i16 = 11;
 /// First Produce version whose response includes the current leader (KIP-951).
 const LEADER_HINT_VERSION: i16 = 10;
 /// The maximum number of topics and partitions in a request that is handled without yielding to other tasks.
@@ -305,7 +303,6 @@ async fn verify(
 ) -> Result<Vec<ErrorCode>, ConnectionError> {
     let operation = match context.version {
         IMPLICIT_ADD_VERSION.. => verification::Operation::Add,
-        ABORTABLE_ERROR_VERSION => verification::Operation::VerifyAbortable,
         _ => verification::Operation::Verify,
     };
     let wanted = |(position, part): (usize, &ProducePart)| {
@@ -471,7 +468,8 @@ impl InFlightProduce {
         };
         // Count only after the last await, because up to there the future may be cancelled and restarted.
         for outcome in failed {
-            self.broker.io().stats().produce_errors.record(outcome.produced.error.code());
+            let error = outcome.produced.error.for_version(self.context.api_key, self.context.version);
+            self.broker.io().stats().produce_errors.record(error.code());
             if let Some(id) = outcome.id {
                 self.broker.traffic.add(id.topic_id, Traffic { produce_errors: 1, ..Traffic::default() });
             }

@@ -20,9 +20,6 @@ use crate::limits;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::authorizer::{Operation, Resource};
 
-/// First InitProducerId version that distinguishes PRODUCER_FENCED from INVALID_PRODUCER_EPOCH.
-const PRODUCER_FENCED_VERSION: i16 = 4;
-
 /// Handles InitProducerId: assigns a producer id and epoch.
 ///
 /// # Errors
@@ -38,10 +35,6 @@ pub async fn init(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
     context.respond(&match assigned {
         Ok(Producer { id, epoch }) => {
             InitProducerIdResponse { producer_id: id, producer_epoch: epoch, ..Default::default() }
-        }
-        Err(ErrorCode::ProducerFenced) if context.version < PRODUCER_FENCED_VERSION => {
-            let error_code = ErrorCode::InvalidProducerEpoch.code();
-            InitProducerIdResponse { error_code, producer_id: -1, producer_epoch: -1, ..Default::default() }
         }
         Err(error) => InitProducerIdResponse {
             error_code: error.code(),

@@ -55,17 +55,12 @@ use crate::working_memory::charge;
 
 /// First AddPartitionsToTxn version that is sent by brokers and carries several transactions.
 const ADD_BATCHED_VERSION: i16 = 4;
-/// First AddPartitionsToTxn and AddOffsetsToTxn version that distinguishes PRODUCER_FENCED from INVALID_PRODUCER_EPOCH.
-const ADD_FENCED_VERSION: i16 = 2;
-const END_FENCED_VERSION: i16 = 2;
 /// First EndTxn version in which every transaction bumps the producer epoch.
 const END_EPOCH_BUMP_VERSION: i16 = 5;
 /// First AddPartitionsToTxn version in which every transaction bumps the producer epoch.
 const ADD_EPOCH_BUMP_VERSION: i16 = 5;
 /// First TxnOffsetCommit version in which the broker adds the group to the transaction implicitly.
 const COMMIT_IMPLICIT_ADD_VERSION: i16 = 5;
-/// First TxnOffsetCommit version whose clients understand TRANSACTION_ABORTABLE.
-const COMMIT_ABORTABLE_VERSION: i16 = 4;
 /// First TxnOffsetCommit version that identifies topics by id (KIP-1319).
 const COMMIT_TOPIC_ID_VERSION: i16 = 6;
 /// First `transaction.version` in which a marker has a higher producer epoch than its transaction (KIP-1228).
@@ -94,14 +89,6 @@ fn authorize_transactional_id(broker: &Broker, context: &RequestContext, id: &st
     authorize(broker, context, Operation::Write, Resource::TransactionalId(id))
 }
 
-/// Maps PRODUCER_FENCED to INVALID_PRODUCER_EPOCH for clients too old to know it.
-fn downgrade_fenced(error: ErrorCode, supports_fenced: bool) -> ErrorCode {
-    match error {
-        ErrorCode::ProducerFenced if !supports_fenced => ErrorCode::InvalidProducerEpoch,
-        other => other,
-    }
-}
-
 /// Handles AddPartitionsToTxn: adds partitions to transactions, or only verifies that they were added.
 ///
 /// # Errors
@@ -117,14 +104,8 @@ pub async fn add_partitions(broker: &Rc<Broker>, context: &RequestContext) -> Re
             bumps_epoch: false,
             from_client: true,
         };
-        let results_by_topic_v3_and_below = add_to_transaction(
-            broker,
-            context,
-            &add,
-            &request.v3_and_below_topics,
-            context.version >= ADD_FENCED_VERSION,
-        )
-        .await?;
+        let results_by_topic_v3_and_below =
+            add_to_transaction(broker, context, &add, &request.v3_and_below_topics).await?;
         return context.respond(&AddPartitionsToTxnResponse { results_by_topic_v3_and_below, ..Default::default() });
     }
     if let Err(error) = authorize(broker, context, Operation::ClusterAction, Resource::Cluster) {
@@ -143,7 +124,7 @@ pub async fn add_partitions(broker: &Rc<Broker>, context: &RequestContext) -> Re
         };
         results_by_transaction.push(AddPartitionsToTxnResult {
             transactional_id: requested.transactional_id.clone(),
-            topic_results: add_to_transaction(broker, context, &add, &requested.topics, true).await?,
+            topic_results: add_to_transaction(broker, context, &add, &requested.topics).await?,
         });
     }
     context.respond(&AddPartitionsToTxnResponse { results_by_transaction, ..Default::default() })
@@ -165,7 +146,6 @@ async fn add_to_transaction<'t>(
     context: &RequestContext,
     add: &AddParams<'_>,
     topics: &[AddPartitionsToTxnTopic<'t>],
-    supports_fenced: bool,
 ) -> Result<Vec<AddPartitionsToTxnTopicResult<'t>>, ConnectionError> {
     let image = broker.image();
     let named = || topics.iter().flat_map(|topic| topic.partitions.iter().map(move |index| (&*topic.name, *index)));
@@ -212,7 +192,7 @@ async fn add_to_transaction<'t>(
                 partition_errors = yield_budget.map(named(), |named| found.get(&named).copied()).await;
             }
             Ok(other) => unreachable!("unexpected coordinator reply to AddPartitions: {other:?}"),
-            Err(error) => overall_error = downgrade_fenced(error, supports_fenced),
+            Err(error) => overall_error = error,
         }
     }
     let mut partition_errors = partition_errors.into_iter();
@@ -240,8 +220,7 @@ pub async fn add_offsets(broker: &Rc<Broker>, context: &RequestContext) -> Resul
         Ok(()) => add_group(broker, context, &request).await?,
         Err(error) => error,
     };
-    let error_code = downgrade_fenced(error, context.version >= ADD_FENCED_VERSION).code();
-    context.respond(&AddOffsetsToTxnResponse { error_code, ..Default::default() })
+    context.respond(&AddOffsetsToTxnResponse { error_code: error.code(), ..Default::default() })
 }
 
 async fn add_group(
@@ -295,10 +274,7 @@ pub async fn end(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respon
             EndTxnResponse { producer_id: producer.id, producer_epoch: producer.epoch, ..Default::default() }
         }
         Ok(_) => EndTxnResponse::default(),
-        Err(error) => {
-            let error_code = downgrade_fenced(error, context.version >= END_FENCED_VERSION).code();
-            EndTxnResponse { error_code, ..Default::default() }
-        }
+        Err(error) => EndTxnResponse { error_code: error.code(), ..Default::default() },
     })
 }
 
@@ -371,12 +347,7 @@ pub async fn commit_offsets(broker: &Rc<Broker>, context: &RequestContext) -> Re
     let mut results = committed.as_ref().ok().into_iter().flat_map(|response| {
         response.topics.iter().flat_map(|topic| &topic.partitions).map(|partition| partition.error_code)
     });
-    // Old clients treat COORDINATOR_LOAD_IN_PROGRESS as fatal (KAFKA-7296).
-    let downgrade = |error: ErrorCode| match error {
-        ErrorCode::CoordinatorLoadInProgress if context.version < 2 => ErrorCode::CoordinatorNotAvailable,
-        error => error,
-    };
-    let rejected = downgrade(committed.as_ref().err().copied().unwrap_or(ErrorCode::UnknownServerError)).code();
+    let rejected = committed.as_ref().err().copied().unwrap_or(ErrorCode::UnknownServerError).code();
     let mut found = found.into_iter();
     let mut topics = Vec::with_capacity(request.topics.len());
     for topic in &request.topics {
@@ -407,15 +378,17 @@ async fn commit_in_transaction(
     let producer = Producer { id: request.producer_id, epoch: request.producer_epoch };
     let operation = match version {
         COMMIT_IMPLICIT_ADD_VERSION.. => verification::Operation::Add,
-        COMMIT_ABORTABLE_VERSION => verification::Operation::VerifyAbortable,
         _ => verification::Operation::Verify,
     };
     let wanted = TransactionalAppend { id, producer, first_sequence: -1 };
     let verified = verification::verify(broker, &request.transactional_id, operation, &[wanted]).await?;
     let guard = match verified[0] {
         Ok(guard) => guard,
-        // Return errors that make the client look up the coordinator again.
-        Err(ErrorCode::NotEnoughReplicas) => return Ok(Err(ErrorCode::CoordinatorNotAvailable)),
+        // These errors are about the transaction coordinator and the partition, but the client has called the group's
+        // coordinator. Return errors that make it look that up again.
+        Err(ErrorCode::NotCoordinator | ErrorCode::CoordinatorLoadInProgress | ErrorCode::NotEnoughReplicas) => {
+            return Ok(Err(ErrorCode::CoordinatorNotAvailable));
+        }
         Err(ErrorCode::NotLeaderOrFollower) => return Ok(Err(ErrorCode::NotCoordinator)),
         Err(error) => return Ok(Err(error)),
     };

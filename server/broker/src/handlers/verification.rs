@@ -22,12 +22,8 @@ use crate::request::ConnectionError;
 /// request's API version, it either verifies that the client added the partition, or adds the partition itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
-    /// The broker only verifies that the client has added the partition to its transaction. The client is too old to
-    /// understand the TRANSACTION_ABORTABLE error.
+    /// The broker only verifies that the client has added the partition to its transaction.
     Verify,
-    /// The broker verifies that the client has added the partition to its transaction, but does not add it. Unlike with
-    /// `Verify`, the client is new enough that a failure can be reported as TRANSACTION_ABORTABLE.
-    VerifyAbortable,
     /// The broker adds the partition to the transaction on the client's behalf. This is transaction version 2
     /// (KIP-890), in which every transaction bumps the producer epoch.
     Add,
@@ -63,7 +59,7 @@ impl TransactionalAppend {
 /// - `Ok(Some(guard))`: this is the transaction's first append to the partition. The guard is a token that becomes
 ///   invalid if the transaction ends before the append.
 /// - `Ok(None)`: the transaction is already open on the partition.
-/// - `Err`: the error for the client.
+/// - `Err`: the error of the partition or of the transaction coordinator.
 pub type Verified = Result<Option<VerificationGuard>, ErrorCode>;
 
 /// Checks that each partition about to be appended to is part of the producer's transaction (KIP-890). Returns one
@@ -92,7 +88,7 @@ pub async fn verify(
         let errors = check_with_coordinator(broker, transactional_id, operation, producer, &ids).await?;
         for (position, error) in positions.into_iter().zip(errors) {
             if error != ErrorCode::None {
-                verified[position] = Err(for_client(error, operation));
+                verified[position] = Err(error);
             }
         }
     }
@@ -190,20 +186,5 @@ fn into_transaction_reply(reply: coordinator::Reply) -> Result<TransactionReply,
         coordinator::Reply::Transaction(reply) => Ok(reply),
         coordinator::Reply::Rejected(error) => Err(error),
         other => unreachable!("expected a transaction coordinator reply, got {other:?}"),
-    }
-}
-
-/// Maps an error from the transaction coordinator to one that the producer's API version understands. Follows Kafka's
-/// `AddPartitionsToTxnManager` and `ReplicaManager`.
-fn for_client(error: ErrorCode, operation: Operation) -> ErrorCode {
-    match error {
-        ErrorCode::ProducerFenced => ErrorCode::InvalidProducerEpoch,
-        ErrorCode::TransactionAbortable if operation == Operation::Verify => ErrorCode::InvalidTxnState,
-        // Older clients do not retry these errors, but they do retry NOT_ENOUGH_REPLICAS.
-        ErrorCode::ConcurrentTransactions if operation != Operation::Add => ErrorCode::NotEnoughReplicas,
-        ErrorCode::CoordinatorLoadInProgress | ErrorCode::CoordinatorNotAvailable | ErrorCode::NotCoordinator => {
-            ErrorCode::NotEnoughReplicas
-        }
-        other => other,
     }
 }

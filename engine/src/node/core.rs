@@ -496,14 +496,17 @@ impl Core {
     /// Sends each batch of `produce` to its entry in `shards`, without waiting. Batches enter a partition in the
     /// order of these calls. `completed` is notified when the last result has arrived.
     pub fn produce(&self, produce: Produce, shards: impl Iterator<Item = usize>, completed: &Notify) -> PendingProduce {
-        self.produce_or_reject(produce, shards, &[], completed)
+        self.produce_or_reject(produce, u32::MAX, shards, &[], completed)
     }
 
     /// Like [`Core::produce`], but a batch fails if `errors` has an error at its index, which must be retriable. The
     /// partition learns of the failure in the order of the batches, and lets no later batch overtake the retry.
+    ///
+    /// `timeout_ms` is the client's own timeout, which limits the wait for a paused partition.
     pub fn produce_or_reject(
         &self,
         produce: Produce,
+        timeout_ms: u32,
         mut shards: impl Iterator<Item = usize>,
         errors: &[ErrorCode],
         completed: &Notify,
@@ -520,6 +523,7 @@ impl Core {
                 origin,
                 sent_at,
                 deadline,
+                timeout_ms,
                 reply_to,
                 shard,
                 prevalidation: None,

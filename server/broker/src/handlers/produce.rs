@@ -193,7 +193,8 @@ fn send(
     let origin = (broker.io().core(), context.client.connection_id);
     let produce = Produce { acks: request.acks, version: context.version, origin, sent_at, deadline, parts };
     let accepted = progress.outcomes.iter().filter(|outcome| outcome.produced.error == ErrorCode::None);
-    broker.core.produce_or_reject(produce, accepted.map(|outcome| outcome.shard), errors, completed)
+    let timeout_ms = u32::try_from(request.timeout_ms).unwrap_or(0);
+    broker.core.produce_or_reject(produce, timeout_ms, accepted.map(|outcome| outcome.shard), errors, completed)
 }
 
 impl ProduceProgress {

@@ -3,6 +3,7 @@
 //! The producers use `acks=1` and `acks=all` without idempotence, so every ambiguous response becomes a duplicate.
 //! Unless a test forces an election, the logs must have each acknowledged record exactly once, and no other record.
 
+mod clients;
 mod scenarios;
 
 use std::collections::BTreeMap;
@@ -49,7 +50,7 @@ impl Rig {
     }
 
     /// Reassigns a partition of both topics. `None` cancels the reassignment.
-    fn reassign(&self, partition_index: i32, replicas: Option<&[i32]>) {
+    pub(super) fn reassign(&self, partition_index: i32, replicas: Option<&[i32]>) {
         let partitions = vec![ReassignablePartition { partition_index, replicas: replicas.map(<[i32]>::to_vec) }];
         let topic = |name: &'static str| ReassignableTopic { name: name.into(), partitions: partitions.clone() };
         let topics = [LEADER_ONLY, ALL].map(topic).into();
@@ -57,7 +58,7 @@ impl Rig {
         self.retry("reassign", async move |router| router.request_any(request.clone(), 1).await.map(drop));
     }
 
-    fn elect_preferred(&self) {
+    pub(super) fn elect_preferred(&self) {
         self.retry("elect the preferred leaders", async |router| {
             router.timeout_ms = 10_000;
             load::elect_preferred(router).await
@@ -68,7 +69,7 @@ impl Rig {
         self.retry("send an operation", async move |router| operations::attempt(router, request.clone()).await);
     }
 
-    fn start_operation(&self, goal: Goal) {
+    pub(super) fn start_operation(&self, goal: Goal) {
         self.operate(OperationsRequest::Start { goal, throttle: None });
     }
 
@@ -83,13 +84,13 @@ impl Rig {
         });
     }
 
-    fn forced_elections(&self, reason: ForcedElectionReason) -> u64 {
+    pub(super) fn forced_elections(&self, reason: ForcedElectionReason) -> u64 {
         let cores = self.cluster.brokers().iter().flat_map(|broker| broker.stats());
         cores.map(|core| core.replication.forced_elections[reason as usize].get()).sum()
     }
 
     /// Like [`Rig::finish`], but also allows no duplicate and no forced election.
-    fn finish_exactly_once(&mut self) {
+    pub(super) fn finish_exactly_once(&mut self) {
         self.end_faults();
         self.wait_until_settled();
         self.finish();

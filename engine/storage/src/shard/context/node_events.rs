@@ -1,12 +1,16 @@
 //! Merges the events that every shard observes, so that the node logs each event once and not once per core.
 //!
-//! Invariant: this state decides only which shard writes a log line. The lock is taken only for such rare events.
+//! Invariant: apart from `held_connections`, this state decides only which shard writes a log line. The locks are taken
+//! only for rare events.
+
+pub(in crate::shard) mod held_connections;
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use engine_runtime::io::{Instant, WarningThrottle};
+use held_connections::HeldConnections;
 
 /// Minimum interval between two log lines for the same [`NodeWarning`].
 const REPEAT_INTERVAL: Duration = Duration::from_mins(1);
@@ -34,7 +38,10 @@ pub(in crate::shard) struct ScrubTotals {
 
 /// The recent events of all shards of a node.
 #[derive(Default)]
-pub struct NodeEvents(Mutex<State>);
+pub struct NodeEvents {
+    state: Mutex<State>,
+    pub(in crate::shard) held_connections: HeldConnections,
+}
 
 #[derive(Default)]
 struct State {
@@ -50,7 +57,7 @@ struct State {
 
 impl NodeEvents {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns true if no shard has logged `warning` recently. The caller must then log it.

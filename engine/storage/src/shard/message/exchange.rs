@@ -42,6 +42,8 @@ pub struct ProduceBatch {
     pub sent_at: Instant,
     /// When the request times out.
     pub deadline: Instant,
+    /// The timeout in milliseconds that the client has set. `deadline` may allow more, for the sake of a slow disk.
+    pub timeout_ms: u32,
     /// The slot that receives the batch's result.
     pub reply_to: ResultAddress,
     /// The index of the shard that owns the partition.

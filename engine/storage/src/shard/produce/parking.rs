@@ -10,15 +10,16 @@
 //! request memory slows its producers down without an error. So does every log, unless the journal proves that the
 //! disk works. A batch with `acks=0` is always kept, because its producer would not send it again.
 //!
-//! During a handover, a batch waits for at most half of the time that its request had left. Responses keep the order of
-//! the requests, and a client that timed out would also send the stored batches of its other requests again.
+//! While its partition is paused, a batch waits for at most half of its request's own timeout, counted from when the pause
+//! first held up its connection. Responses keep the order of the requests, and a client that timed out would also send
+//! the stored batches of its other requests again.
 //!
 //! Invariants:
 //! - While a partition has parked batches, its later batches are parked behind them.
 //! - A batch is appended only if no other broker has led since it was parked.
 //! - A parked batch outlasts its deadline by at most [`CHECK_INTERVAL`].
 
-use std::cell::RefCell;
+use std::cell::{OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
@@ -34,18 +35,15 @@ use wire::record::Checked;
 use crate::log::PartitionId;
 use crate::log::partition::direct::QueueLevel;
 use crate::shard::context::ShardContext;
+use crate::shard::context::node_events::held_connections::MAX_PARKING_PAUSE;
 use crate::shard::disk::LogStore;
 use crate::shard::disk::disk_errors::DiskHealth;
-use crate::shard::message::ProducePart;
 use crate::shard::message::exchange::ProduceBatch;
+use crate::shard::message::{Origin, ProducePart};
 use crate::shard::partition::Partition;
 
 /// How often parked batches are checked for their deadlines, a stall of their log and a change of its role.
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(50);
-
-/// The age of a handover's pause from which batches are rejected at once. The requests behind a parked one wait in the
-/// socket, so their waits would otherwise add up to any client's timeout. That of librdkafka is a minute.
-const MAX_PARKING_PAUSE: Duration = Duration::from_secs(20);
 
 /// The time of a journal write from which the whole disk counts as slow, so that a stalled log harms no other.
 const SLOW_JOURNAL_TIME: Duration = Duration::from_millis(100);
@@ -56,10 +54,46 @@ pub(super) struct ParkedBatch {
     pub(super) checked: Checked,
     pub(super) leader_epoch: i32,
     parked_at: Instant,
+    /// Set once a pause has delayed the batch.
+    pause_wait: OnceCell<PauseWait>,
     /// The permit of an oversized batch, which also covers its recompressed form.
     _permit: Option<Permit>,
     /// The memory of the recompressed form of any other batch.
     memory: Reservation,
+}
+
+/// The wait of a batch for the end of a pause.
+struct PauseWait {
+    context: Rc<ShardContext>,
+    /// The batch's connection, if the node remembers its wait.
+    held: Option<Origin>,
+    deadline: Instant,
+}
+
+impl PauseWait {
+    fn begin(context: &Rc<ShardContext>, batch: &ProduceBatch, paused_since: Instant, now: Instant) -> PauseWait {
+        let context = context.clone();
+        let remaining = batch.deadline.since(now);
+        // Such a producer waits for no response, and would not send the batch again.
+        if batch.acks == 0 {
+            return PauseWait { context, held: None, deadline: now + remaining / 2 };
+        }
+        let since = context.node_events.held_connections.hold(batch.origin, paused_since, now);
+        let timeout = Duration::from_millis(batch.timeout_ms.into()).min(remaining);
+        PauseWait {
+            context,
+            held: since.and(Some(batch.origin)),
+            deadline: since.unwrap_or(paused_since) + timeout / 2,
+        }
+    }
+}
+
+impl Drop for PauseWait {
+    fn drop(&mut self) {
+        if let Some(origin) = self.held {
+            self.context.node_events.held_connections.release(origin, self.deadline.min(self.context.io.coarse_now()));
+        }
+    }
 }
 
 impl ParkedBatch {
@@ -72,12 +106,14 @@ impl ParkedBatch {
     }
 
     /// Returns the error of a batch that has waited too long. That of a handover does not count as a fault of the disk.
-    fn expiry(&self, partition: &Partition, now: Instant) -> Option<ErrorCode> {
+    fn expiry(&self, context: &Rc<ShardContext>, partition: &Partition, now: Instant) -> Option<ErrorCode> {
         if self.is_paused(partition)
             && let Some(paused_since) = partition.replicated.as_ref().and_then(|it| it.paused_since)
-            && (now.since(self.parked_at) >= self.batch.deadline.since(now) || now >= paused_since + MAX_PARKING_PAUSE)
         {
-            return Some(ErrorCode::NotLeaderOrFollower);
+            let wait = self.pause_wait.get_or_init(|| PauseWait::begin(context, &self.batch, paused_since, now));
+            if now >= wait.deadline.min(paused_since + MAX_PARKING_PAUSE) {
+                return Some(ErrorCode::NotLeaderOrFollower);
+            }
         }
         (self.batch.deadline <= now).then_some(ErrorCode::RequestTimedOut)
     }
@@ -138,7 +174,8 @@ impl ParkedBatches {
         let is_first = !queues.contains_key(&batch.part.id);
         let queue = queues.entry(batch.part.id).or_default();
         let parked_at = self.context.io.coarse_now();
-        queue.push_back(ParkedBatch { batch, checked, leader_epoch, parked_at, _permit: permit, memory });
+        let pause_wait = OnceCell::new();
+        queue.push_back(ParkedBatch { batch, checked, leader_epoch, parked_at, pause_wait, _permit: permit, memory });
         Ok(is_first)
     }
 
@@ -173,7 +210,7 @@ impl ParkedBatches {
         if !self.health.accepts_appends() {
             return Err(ErrorCode::KafkaStorageError);
         }
-        if let Some(error) = parked.expiry(partition, self.context.io.coarse_now()) {
+        if let Some(error) = parked.expiry(&self.context, partition, self.context.io.coarse_now()) {
             return Err(error);
         }
         if parked.is_paused(partition) {
@@ -188,10 +225,10 @@ impl ParkedBatches {
         let mut queues = self.queues.borrow_mut();
         let mut expired = Vec::new();
         if let Some((partition, queue)) = partitions.get(&id).zip(queues.get_mut(&id))
-            && queue.iter().any(|parked| parked.expiry(partition, now).is_some())
+            && queue.iter().any(|parked| parked.expiry(&self.context, partition, now).is_some())
         {
             for parked in std::mem::take(queue) {
-                match parked.expiry(partition, now) {
+                match parked.expiry(&self.context, partition, now) {
                     Some(error) => expired.push((parked, error)),
                     None => queue.push_back(parked),
                 }

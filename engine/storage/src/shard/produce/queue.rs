@@ -91,6 +91,7 @@ impl Shard {
             origin,
             sent_at: now,
             deadline: now + APPEND_TIMEOUT,
+            timeout_ms: APPEND_TIMEOUT.as_millis() as u32,
             reply_to: pending.address(0),
             shard: self.context.number,
             prevalidation: None,

@@ -63,7 +63,7 @@ impl Node {
         core.io().spawn(Class::Foreground, async move {
             let start = |(produce, error): (Produce, _)| {
                 let shard = sender.shard_of(produce.parts[0].id);
-                sender.produce_or_reject(produce, std::iter::repeat(shard), &[error], &Notify::default())
+                sender.produce_or_reject(produce, u32::MAX, std::iter::repeat(shard), &[error], &Notify::default())
             };
             let mut all = Vec::new();
             for pending in requests.into_iter().map(start).collect::<Vec<_>>() {

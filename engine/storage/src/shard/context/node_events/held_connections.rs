@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wait_continues_within_a_pause_and_begins_anew_in_a_later_one() {
+    fn a_wait_continues_within_a_pause_and_begins_again_in_a_later_one() {
         let held = HeldConnections::default();
         assert_eq!(held.hold((0, 1), at(1), at(2)), Some(at(2)));
         assert_eq!(held.hold((0, 2), at(1), at(3)), Some(at(3)), "another connection");

@@ -271,6 +271,38 @@ fn a_stopped_classic_application_keeps_its_offsets() {
 }
 
 #[test]
+fn retention_counts_from_when_the_group_becomes_empty() {
+    async fn committed(client: &mut Connection) -> Option<i64> {
+        let request = OffsetFetchRequest { group_id: "g".into(), topics: None, ..Default::default() };
+        client.call(&request, 7).await.topics.first().map(|topic| topic.partitions[0].committed_offset)
+    }
+    let broker =
+        TestBroker::new(1, &[("offsets.retention.minutes", "1"), ("offsets.retention.check.interval.ms", "1000")]);
+    broker.run_client(|io, address| async move {
+        let mut client = connect(&io, address).await;
+        client.create_topic("t", 1).await;
+        let partitions = vec![OffsetCommitRequestPartition { committed_offset: 7, ..Default::default() }];
+        let topics = vec![OffsetCommitRequestTopic { name: "t".into(), partitions, ..Default::default() }];
+        let commit = OffsetCommitRequest { group_id: "g".into(), topics, ..Default::default() };
+        assert_eq!(client.call(&commit, 8).await.topics[0].partitions[0].error_code, 0);
+        let mut members = [Member::new("a")];
+        settle(&io, &mut client, &mut members, 70).await;
+        members[0].epoch = -1;
+        members[0].heartbeat(&mut client).await;
+        io.sleep(Duration::from_secs(30)).await;
+        assert_eq!(committed(&mut client).await, Some(7));
+    });
+    broker.lose_power();
+    broker.run_client(|io, address| async move {
+        let mut client = connect(&io, address).await;
+        io.sleep(Duration::from_secs(10)).await;
+        assert_eq!(committed(&mut client).await, Some(7));
+        io.sleep(Duration::from_secs(25)).await;
+        assert_eq!(committed(&mut client).await, None);
+    });
+}
+
+#[test]
 fn describe_counts_every_copy_of_a_repeated_group() {
     const MEMORY_BYTES: usize = 256 << 20;
     const CLIENT_ID_BYTES: usize = 32_000;

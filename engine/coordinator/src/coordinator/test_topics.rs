@@ -14,6 +14,7 @@ pub(crate) struct TestTopics {
     change_count: u64,
     group_settings: BTreeMap<String, BTreeMap<String, String>>,
     pub assignment_intervals: AssignmentIntervals,
+    pub is_below_level_4: bool,
 }
 
 impl TestTopics {
@@ -67,5 +68,9 @@ impl Topics for TestTopics {
 
     fn assignment_intervals(&self) -> AssignmentIntervals {
         self.assignment_intervals
+    }
+
+    fn stores_empty_since(&self) -> bool {
+        !self.is_below_level_4
     }
 }

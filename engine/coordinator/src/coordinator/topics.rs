@@ -35,4 +35,8 @@ pub trait Topics {
 
     /// Returns the broker's defaults for the assignment intervals.
     fn assignment_intervals(&self) -> AssignmentIntervals;
+
+    /// Returns true if the records of consumer, share and streams groups may have the time at which the group became
+    /// empty. They do from level 4.
+    fn stores_empty_since(&self) -> bool;
 }

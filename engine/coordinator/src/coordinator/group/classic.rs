@@ -292,6 +292,13 @@ impl ClassicGroup {
         self
     }
 
+    /// Persists a new group that replaces an empty group of another type, so that the retention of its offsets
+    /// continues.
+    pub(super) fn store_empty_since(&mut self, cx: &mut GroupContext<'_, '_>, empty_since: i64) {
+        self.state_timestamp = Some(empty_since);
+        self.persist(cx);
+    }
+
     /// Returns the group id.
     pub(crate) fn id(&self) -> &str {
         &self.id
@@ -339,6 +346,7 @@ impl ClassicGroup {
     pub(crate) fn is_unused(&self) -> bool {
         self.state == ClassicGroupState::Empty
             && self.generation == 0
+            && self.recorded.is_none()
             && self.protocol_type.is_none()
             && self.pending_joins.is_empty()
     }
@@ -731,14 +739,10 @@ impl ClassicGroup {
         }
     }
 
-    /// Returns the time from which `offsets.retention.minutes` is counted for an offset committed at
-    /// `commit_timestamp`. This is either the commit time or the time at which the group became empty.
-    ///
-    /// Returns `None` if offsets cannot expire in the group's current state, for example during a rebalance.
+    /// See [`Group::retention_start`](super::Group::retention_start).
     pub(crate) fn retention_start(&self, commit_timestamp: i64) -> Option<i64> {
         match (&self.protocol_type, self.state) {
-            (None, _) => Some(commit_timestamp),
-            (Some(_), ClassicGroupState::Empty) => Some(self.state_timestamp.unwrap_or(commit_timestamp)),
+            (None, _) | (_, ClassicGroupState::Empty) => self.state_timestamp.max(Some(commit_timestamp)),
             (Some(kind), ClassicGroupState::Stable) if kind == CONSUMER && self.subscribed.is_some() => {
                 Some(commit_timestamp)
             }

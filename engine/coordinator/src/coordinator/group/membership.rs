@@ -7,7 +7,7 @@
 //! independently (see [`reconcile`]), so the group never stops as a whole.
 //!
 //! Invariants: an exclusive partition is owned by at most one member, and counts as owned until it is revoked. Live
-//! changes and replayed records both go through [`Membership::apply`].
+//! changes of members and replayed records both go through [`Membership::apply`].
 
 mod members;
 pub(crate) mod reconcile;
@@ -252,7 +252,8 @@ impl<K, D> Member<K, D> {
 pub(crate) struct Membership<P: Protocol> {
     pub(super) id: String,
     pub(super) epoch: i32,
-    /// When this coordinator first saw the current epoch, in milliseconds since the Unix epoch. It is not stored.
+    /// When this coordinator first saw the current epoch, in milliseconds since the Unix epoch. It is stored only for
+    /// an empty group, whose epoch began with the removal of its last member.
     pub(super) epoch_timestamp: Option<i64>,
     /// The value of [`Protocol::hash`] in the current epoch.
     hash: i64,
@@ -280,11 +281,39 @@ impl<P: Protocol> Membership<P> {
 
     /// Applies `change` to the group and queues its record to be appended to the log.
     pub(super) fn change(&mut self, cx: &mut GroupContext<'_, '_>, change: ChangeOf<P>) {
-        if let Change::Group { .. } = change {
-            self.epoch_timestamp = Some(cx.context.wall_clock_ms);
-        }
         cx.step.records.push(P::record(&change, &self.id));
         self.apply(change);
+    }
+
+    /// Begins the group epoch `epoch`, in which [`Protocol::hash`] is `hash`.
+    pub(super) fn begin_epoch(&mut self, cx: &mut GroupContext<'_, '_>, epoch: i32, hash: i64) {
+        self.epoch = epoch;
+        self.hash = hash;
+        self.epoch_timestamp = Some(cx.context.wall_clock_ms);
+        cx.step.records.push(P::record(&self.epoch_change(cx.context.topics), &self.id));
+    }
+
+    /// Returns the change that restores the current group epoch.
+    fn epoch_change(&self, topics: &dyn Topics) -> ChangeOf<P> {
+        let empty_since = if topics.stores_empty_since() { self.empty_since() } else { None };
+        Change::Group { epoch: self.epoch, hash: self.hash, empty_since }
+    }
+
+    /// Returns when the group lost its last member. Returns `None` if it has members, or if that time was not stored.
+    pub(super) fn empty_since(&self) -> Option<i64> {
+        if self.is_empty() { self.epoch_timestamp } else { None }
+    }
+
+    /// Lets an empty group count as empty from now, if the real time was not stored.
+    pub(super) fn ensure_empty_since(&mut self, cx: &mut GroupContext<'_, '_>) {
+        if self.is_empty() && self.epoch_timestamp.is_none() {
+            self.begin_epoch(cx, self.epoch, self.hash);
+        }
+    }
+
+    /// See [`Group::retention_start`].
+    pub(super) fn retention_start(&self, commit_timestamp: i64) -> Option<i64> {
+        if self.is_empty() { Some(self.empty_since()?.max(commit_timestamp)) } else { Some(commit_timestamp) }
     }
 
     /// Returns true if the group has no members.
@@ -397,7 +426,7 @@ impl<P: Protocol> Membership<P> {
         if std::mem::take(&mut self.topics_changed) || changed {
             let hash = P::hash(self, cx);
             if changed || hash != self.hash {
-                self.change(cx, Change::Group { epoch: self.epoch + 1, hash });
+                self.begin_epoch(cx, self.epoch + 1, hash);
             }
         }
     }

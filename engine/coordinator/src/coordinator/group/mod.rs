@@ -313,10 +313,16 @@ impl Group {
     }
 
     /// Returns the time from which `offsets.retention.minutes` is counted for an offset committed at
-    /// `commit_timestamp`. Returns `None` if offsets cannot expire in the group's current state, for example while a
-    /// classic group is rebalancing.
+    /// `commit_timestamp`: the later of that time and the time at which the group became empty. Returns `None` if
+    /// offsets cannot expire in the group's current state, for example while a classic group is rebalancing.
     fn retention_start(&self, commit_timestamp: i64) -> Option<i64> {
-        match_group!(self, group => group.retention_start(commit_timestamp), _ => Some(commit_timestamp))
+        match self {
+            Group::Classic(group) => group.retention_start(commit_timestamp),
+            Group::Consumer(group) => group.retention_start(commit_timestamp),
+            Group::Streams(group) => group.retention_start(commit_timestamp),
+            // A share group has only baselines.
+            Group::Share(_) => Some(commit_timestamp),
+        }
     }
 }
 
@@ -611,8 +617,15 @@ impl GroupCoordinator {
         if let Some(group @ (Group::Consumer(_) | Group::Streams(_))) = self.groups.get_mut(id)
             && group.is_empty()
         {
-            group.write_tombstones(&mut GroupContext { context, config: &self.config, step });
-            self.groups.insert(id.to_owned(), Group::Classic(ClassicGroup::new(id)));
+            let mut cx = GroupContext { context, config: &self.config, step };
+            let empty_since = group.retention_start(0).unwrap_or(cx.context.wall_clock_ms);
+            group.write_tombstones(&mut cx);
+            let mut classic = ClassicGroup::new(id);
+            // The join may fail, or its client may never return with its member id.
+            if self.offsets.has_any(id) {
+                classic.store_empty_since(&mut cx, empty_since);
+            }
+            self.groups.insert(id.to_owned(), Group::Classic(classic));
         }
     }
 

@@ -21,7 +21,7 @@ use wire::protocol::{ErrorCode, Uuid};
 
 use super::classic::ClassicGroup;
 use super::membership::Commit;
-use super::{Group, GroupCoordinator, GroupReply, GroupRequest};
+use super::{Group, GroupContext, GroupCoordinator, GroupReply, GroupRequest};
 use crate::coordinator::offsets::{CommittedOffset, FetchedOffset, record_bytes};
 use crate::coordinator::{Context, Producer, Reply, Step, Topics};
 
@@ -482,6 +482,12 @@ impl GroupCoordinator {
     /// Deletes the group's offsets and baselines whose retention has passed, and then the group if it has neither
     /// members nor offsets. Stops when `step` is full. Returns the number of offsets and topics that it has looked at.
     fn expire_group(&mut self, context: &mut Context<'_>, step: &mut Step, id: &str) -> usize {
+        let mut cx = GroupContext { context, config: &self.config, step };
+        match self.groups.get_mut(id) {
+            Some(Group::Consumer(group)) if self.offsets.has_any(id) => group.ensure_empty_since(&mut cx),
+            Some(Group::Streams(group)) if self.offsets.has_any(id) => group.ensure_empty_since(&mut cx),
+            _ => {}
+        }
         let group = self.groups.get(id);
         let now_ms = context.wall_clock_ms;
         let retention_ms = self.config.retention_ms;

@@ -18,6 +18,9 @@ pub(crate) enum Change<K, D, S> {
         epoch: i32,
         /// The hash of the subscribed topics' metadata.
         hash: i64,
+        /// When the group lost its last member, in milliseconds since the Unix epoch. `None` if the group has members,
+        /// or if the cluster does not store that time.
+        empty_since: Option<i64>,
     },
     /// Deletes the group.
     GroupTombstone,
@@ -149,8 +152,12 @@ macro_rules! impl_change_codec {
                 /// Encodes the change as a log record of `group`.
                 pub(crate) fn record(&self, group: &str) -> Record {
                     let (key, value) = match self {
-                        Change::Group { epoch, hash } => {
-                            (group_key(group), value(&$group_value { epoch: *epoch, metadata_hash: *hash }))
+                        Change::Group { epoch, hash, empty_since } => {
+                            let empty_since = empty_since.unwrap_or(-1);
+                            (
+                                group_key(group),
+                                value(&$group_value { epoch: *epoch, metadata_hash: *hash, empty_since }),
+                            )
                         }
                         Change::GroupTombstone => (group_key(group), None),
                         Change::Member(member, metadata) => {
@@ -189,7 +196,8 @@ macro_rules! impl_change_codec {
                             let change = match value {
                                 Some(value) => {
                                     let value: $group_value = decode_value(value)?;
-                                    Change::Group { epoch: value.epoch, hash: value.metadata_hash }
+                                    let empty_since = Some(value.empty_since).filter(|time| *time >= 0);
+                                    Change::Group { epoch: value.epoch, hash: value.metadata_hash, empty_since }
                                 }
                                 None => Change::GroupTombstone,
                             };

@@ -77,7 +77,7 @@ impl GroupCoordinator {
             self.offsets.begin_snapshot();
         }
         let mut chunk = self.snapshots.next_chunk();
-        self.write_groups(context.wall_clock_ms, &mut chunk, step);
+        self.write_groups(context, &mut chunk, step);
         let progress = match self.snapshot_cursor {
             SnapshotCursor::Done => self.offsets.continue_snapshot(&mut chunk, step),
             _ => SnapshotProgress::More,
@@ -85,7 +85,7 @@ impl GroupCoordinator {
         self.snapshots.finish_chunk(context.now_ms, progress, step);
     }
 
-    fn write_groups(&mut self, now_ms: i64, chunk: &mut SnapshotChunk, step: &mut Step) {
+    fn write_groups(&mut self, context: &Context<'_>, chunk: &mut SnapshotChunk, step: &mut Step) {
         while !chunk.is_full() {
             let from = match &self.snapshot_cursor {
                 SnapshotCursor::Start => Bound::Unbounded,
@@ -113,7 +113,8 @@ impl GroupCoordinator {
                     Some(written.map_or(GroupPart::Regexes(None), GroupPart::Baselines))
                 }
                 (GroupPart::Regexes(last), Group::Consumer(group)) => {
-                    let written = group.first_regex_record(bound_after(last), now_ms).map(&mut push_next);
+                    let written =
+                        group.first_regex_record(bound_after(last), context.wall_clock_ms).map(&mut push_next);
                     Some(written.map_or(GroupPart::Members(None), GroupPart::Regexes))
                 }
                 (GroupPart::Regexes(_), _) => Some(GroupPart::Members(None)),
@@ -123,7 +124,10 @@ impl GroupCoordinator {
                         group.record().into_iter().for_each(|record| chunk.push(step, record));
                         None
                     },
-                    group => group.write_snapshot(last.as_deref(), chunk, step).map(|it| GroupPart::Members(Some(it)))
+                    group => {
+                        let written = group.write_snapshot(context.topics, last.as_deref(), chunk, step);
+                        written.map(|it| GroupPart::Members(Some(it)))
+                    }
                 ),
             };
             self.snapshot_cursor = match next {

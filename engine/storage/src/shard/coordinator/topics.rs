@@ -9,7 +9,8 @@ use std::sync::Arc;
 use engine_coordinator::coordinator::group::interval::AssignmentIntervals;
 use engine_coordinator::coordinator::{TopicInfo, Topics};
 use engine_metadata::metadata::configs::resource_configs::ResourceKind;
-use engine_metadata::metadata::{MetadataDelta, MetadataImage, Settings};
+use engine_metadata::metadata::{MetadataDelta, MetadataImage, Settings, features};
+use engine_runtime::version::Version;
 use wire::protocol::Uuid;
 
 /// The latest image of which a shard's coordinators have been notified.
@@ -65,5 +66,9 @@ impl Topics for ImageTopics {
 
     fn assignment_intervals(&self) -> AssignmentIntervals {
         self.assignment_intervals
+    }
+
+    fn stores_empty_since(&self) -> bool {
+        features::version(&self.image) >= Version::V4
     }
 }

@@ -1,15 +1,16 @@
 //! The join phase of a classic rebalance: collects the JoinGroup requests, then selects a leader and a protocol.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use engine_runtime::stats::limits::Limit;
-use wire::protocol::ErrorCode;
 use wire::protocol::messages::join_group::{JoinGroupRequest, JoinGroupResponse};
+use wire::protocol::{ErrorCode, Str};
 
 use super::{
-    ClassicGroup, ClassicGroupState, JoinDeadline, MEMBER_ID_REQUIRED_VERSION, Member, NEW_MEMBER_JOIN_TIMEOUT_MS,
-    SKIP_ASSIGNMENT_VERSION, millis, protocols_of, rebalance_timeout, reject_join, reject_sync,
+    CONSUMER, ClassicGroup, ClassicGroupState, JoinDeadline, MEMBER_ID_REQUIRED_VERSION, Member,
+    NEW_MEMBER_JOIN_TIMEOUT_MS, SKIP_ASSIGNMENT_VERSION, millis, protocols_of, read_subscription, rebalance_timeout,
+    reject_join, reject_sync,
 };
 use crate::coordinator::Ticket;
 use crate::coordinator::group::{Client, GroupContext, GroupReply};
@@ -182,6 +183,7 @@ impl ClassicGroup {
             return reject_join(cx, ticket, &new_id, ErrorCode::UnknownServerError);
         }
         let old_leader = self.leader.clone().unwrap_or_default();
+        let has_other_topics = self.changes_topics(old_id, request);
         let mut member = self.members.remove(old_id).expect("every instance id maps to an existing member");
         if let Some(waiting) = member.joining.take() {
             reject_join(cx, waiting, old_id, ErrorCode::FencedInstanceId);
@@ -202,7 +204,7 @@ impl ClassicGroup {
         }
         self.members.insert(new_id.clone(), member);
         self.register_join(cx, &new_id, ticket, request);
-        if self.state != ClassicGroupState::Stable || self.select_protocol() != self.protocol {
+        if self.state != ClassicGroupState::Stable || has_other_topics || self.select_protocol() != self.protocol {
             return self.rebalance_or_complete(cx);
         }
         // The other members are unaffected, so no rebalance is needed.
@@ -217,6 +219,19 @@ impl ClassicGroup {
             JoinGroupResponse { leader: old_leader.into(), ..self.join_response(&new_id, Vec::new()) }
         };
         cx.step.reply(ticket, GroupReply::Join(response));
+    }
+
+    /// Returns true if `request` subscribes a consumer to another set of topics than it has. The rest of a
+    /// subscription, such as the owned partitions, changes with every restart.
+    fn changes_topics(&self, member_id: &str, request: &JoinGroupRequest<'_>) -> bool {
+        fn topics(metadata: &[u8]) -> Option<BTreeSet<Str<'_>>> {
+            Some(read_subscription(metadata)?.topics.into_iter().collect())
+        }
+        let protocol = self.protocol.as_deref().unwrap_or_default();
+        let offered = request.protocols.iter().find(|offered| *offered.name == *protocol);
+        let before = self.members[member_id].metadata(protocol);
+        self.protocol_type.as_deref() == Some(CONSUMER)
+            && offered.is_some_and(|offered| topics(&offered.metadata) != topics(&before))
     }
 
     pub(super) fn rebalance_or_complete(&mut self, cx: &mut GroupContext<'_, '_>) {

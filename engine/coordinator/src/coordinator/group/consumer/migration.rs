@@ -314,7 +314,7 @@ impl ConsumerGroup {
         // Write the epoch first: the records may span several batches, and a crash may keep only the first ones. The
         // surviving members then still match the group epoch. The zero hash forces another epoch bump, because the
         // classic group may have had a rebalance pending.
-        group.change(cx, Change::Group { epoch, hash: 0 });
+        group.begin_epoch(cx, epoch, 0);
         group.change(cx, Change::TargetEpoch(epoch));
         let mut already_assigned = Assignment::new();
         for (id, member) in classic.members() {

@@ -208,7 +208,7 @@ impl<P: Protocol> Membership<P> {
         ids.iter().for_each(|id| self.delete_member(cx, id));
         if !ids.is_empty() && P::on_removed(self, cx) {
             let hash = P::hash(self, cx);
-            self.change(cx, Change::Group { epoch: self.epoch + 1, hash });
+            self.begin_epoch(cx, self.epoch + 1, hash);
         }
     }
 

@@ -7,12 +7,12 @@ use engine_runtime::memory::heap::{
 };
 
 use super::{Change, ChangeOf, CurrentAssignment, Member, MemberMetadata, Membership, Partitions, Protocol};
-use crate::coordinator::Step;
 use crate::coordinator::group::GroupContext;
 use crate::coordinator::group::records::member_keys_bytes;
 use crate::coordinator::group::snapshot::ids_after;
 use crate::coordinator::group::subscriptions::{SUBSCRIPTION_BYTES, TopicNames};
 use crate::coordinator::snapshots::SnapshotChunk;
+use crate::coordinator::{Step, Topics};
 
 /// Estimated size of the fixed-length part of a member record, in bytes.
 const MEMBER_BYTES: usize = 100;
@@ -21,7 +21,11 @@ impl<P: Protocol> Membership<P> {
     /// Applies a change to the in-memory state.
     pub(crate) fn apply(&mut self, change: ChangeOf<P>) {
         match change {
-            Change::Group { epoch, hash } => (self.epoch, self.hash) = (epoch, hash),
+            Change::Group { epoch, hash, empty_since } => {
+                self.epoch = epoch;
+                self.hash = hash;
+                self.epoch_timestamp = empty_since;
+            }
             // The coordinator removes the group itself.
             Change::GroupTombstone => {}
             Change::Member(id, metadata) => {
@@ -100,13 +104,14 @@ impl<P: Protocol> Membership<P> {
     /// member written, to be passed as `after` in the next call. Returns `None` when the group is complete.
     pub(in crate::coordinator) fn write_snapshot(
         &self,
+        topics: &dyn Topics,
         after: Option<&str>,
         chunk: &mut SnapshotChunk,
         step: &mut Step,
     ) -> Option<String> {
         let mut push = |chunk: &mut SnapshotChunk, change| chunk.push(step, P::record(&change, &self.id));
         if after.is_none() {
-            push(chunk, Change::Group { epoch: self.epoch, hash: self.hash });
+            push(chunk, self.epoch_change(topics));
             push(chunk, Change::TargetEpoch(self.assignment_epoch));
             self.protocol.snapshot().into_iter().for_each(|change| push(chunk, Change::Specific(change)));
         }

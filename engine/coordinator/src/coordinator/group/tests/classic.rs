@@ -285,6 +285,43 @@ fn static_member_rejoins_without_rebalance() {
     assert_eq!(harness.listed()[0].1, "Empty");
 }
 
+#[test]
+fn static_member_with_other_topics_causes_a_rebalance() {
+    const T_AND_U: &[u8] = &[0, 0, 0, 0, 0, 2, 0, 1, b't', 0, 1, b'u', 0xff, 0xff, 0xff, 0xff];
+    const U_AND_T_WITH_USER_DATA: &[u8] = &[0, 0, 0, 0, 0, 2, 0, 1, b'u', 0, 1, b't', 0, 0, 0, 1, 7];
+    let mut harness = Harness::new();
+    let mut restart = |subscription: &'static [u8]| {
+        harness.restart();
+        let mut request = join_request("", Some("i"));
+        request.protocols.iter_mut().for_each(|protocol| protocol.metadata = subscription.into());
+        let ticket = harness.join_with(request, 9);
+        harness.advance(3000);
+        let joined = harness.joined(ticket);
+        assert_eq!(*joined.members[0].metadata, *subscription);
+        let synced = harness.sync(joined.generation_id, &joined.member_id, &[(&joined.member_id, b"A")]);
+        assert_eq!(harness.synced(synced).0, ErrorCode::None);
+        (joined.generation_id, joined.skip_assignment)
+    };
+    assert_eq!(restart(SUBSCRIPTION), (1, false));
+    assert_eq!(restart(T_AND_U), (2, false), "the member has added a topic");
+    assert_eq!(restart(U_AND_T_WITH_USER_DATA), (2, true), "the topics are the same");
+    assert_eq!(restart(SUBSCRIPTION), (3, false), "the member has dropped a topic");
+}
+
+#[test]
+fn a_commit_for_an_empty_group_gets_the_whole_retention() {
+    let mut harness = Harness::with(GroupConfig { retention_ms: 3_000_000, ..GroupConfig::default() });
+    let (a, b) = harness.stable_pair();
+    harness.commit("g", 1, &a, 5);
+    assert_eq!([harness.leave(&a, None), harness.leave(&b, None)], [ErrorCode::None; 2]);
+    harness.advance(2_000_000);
+    assert_eq!(harness.commit("g", -1, "", 6), ErrorCode::None);
+    harness.advance(2_900_000);
+    assert_eq!(harness.committed("g").0, 6);
+    harness.advance(700_000);
+    assert_eq!(harness.committed("g").0, -1);
+}
+
 /// A member cannot heartbeat while its join is pending, so its session must not expire.
 #[test]
 fn replaced_static_member_does_not_expire_while_joining() {

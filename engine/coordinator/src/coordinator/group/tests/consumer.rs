@@ -493,7 +493,7 @@ fn sync_tolerates_classic_member_record_without_protocols() {
                 ..Default::default()
             },
         ),
-        Change::Group { epoch: 1, hash: 0 },
+        Change::Group { epoch: 1, hash: 0, empty_since: None },
     ] {
         harness.log.push((None, change.record("g")));
     }
@@ -543,6 +543,75 @@ fn member_that_does_not_revoke_in_time_is_removed() {
     assert_eq!(error(harness.heartbeat_with(stubborn).error_code), ErrorCode::UnknownMemberId);
     harness.settle(&mut [&mut b]);
     assert_eq!(b.owned_count(), 6);
+}
+
+const RETENTION_MS: u64 = 6_000_000;
+
+/// Returns a coordinator whose group has just lost its member, which committed once and then outlived the retention.
+fn after_an_idle_member(mut harness: Harness) -> Harness {
+    harness.coordinator.config.retention_ms = RETENTION_MS as i64;
+    let mut a = Consumer::new("a", &["t"]);
+    harness.settle(&mut [&mut a]);
+    assert_eq!(harness.commit("g", a.epoch, "a", 5), ErrorCode::None);
+    for _ in 0..2 * RETENTION_MS / 30_000 {
+        harness.advance(30_000);
+        assert_eq!(harness.send_heartbeat(&mut a), ErrorCode::None);
+    }
+    assert_eq!(harness.heartbeat_with(ConsumerGroupHeartbeatRequest { member_epoch: -1, ..a.request() }).error_code, 0);
+    harness
+}
+
+/// Checks that the offset lasts for the retention, with a call of `disturb` after each sixth of that time.
+fn assert_whole_retention(mut harness: Harness, disturb: impl Fn(&mut Harness)) {
+    for _ in 0..5 {
+        harness.advance(RETENTION_MS / 6);
+        disturb(&mut harness);
+        assert_eq!(harness.committed("g").0, 5);
+    }
+    harness.advance(RETENTION_MS / 6 + harness.coordinator.config.retention_check_interval_ms);
+    assert_eq!(harness.committed("g").0, -1);
+    harness.restart();
+    assert!(harness.listed().is_empty());
+}
+
+#[test]
+fn retention_counts_from_when_the_group_becomes_empty() {
+    assert_whole_retention(after_an_idle_member(Harness::new()), |_| {});
+}
+
+#[test]
+fn retention_continues_across_reloads_and_snapshots() {
+    assert_whole_retention(after_an_idle_member(Harness::new()), Harness::restart);
+    assert_whole_retention(after_an_idle_member(Harness::new()), |harness| {
+        harness.coordinator.snapshots = SnapshotScheduler::new(SNAPSHOT_AFTER_BYTES);
+        harness.coordinator.snapshots.track_record(0, SNAPSHOT_AFTER_BYTES as usize);
+        harness.log.clear();
+        harness.step(GroupCoordinator::tick);
+        harness.restart();
+    });
+}
+
+#[test]
+fn below_level_4_the_retention_starts_again_after_a_reload() {
+    let mut harness = Harness::new();
+    harness.topics.is_below_level_4 = true;
+    let mut harness = after_an_idle_member(harness);
+    let old_format = Change::Group { epoch: 2, hash: 0, empty_since: None }.record("g");
+    assert!(harness.log.iter().any(|(_, record)| (&record.key, &record.value) == (&old_format.key, &old_format.value)));
+    harness.advance(RETENTION_MS / 2);
+    harness.topics.is_below_level_4 = false;
+    harness.restart();
+    harness.advance(harness.coordinator.config.retention_check_interval_ms);
+    assert_whole_retention(harness, Harness::restart);
+}
+
+#[test]
+fn retention_continues_after_a_classic_join_that_does_not_complete() {
+    let mut harness = after_an_idle_member(Harness::new());
+    let request = JoinGroupRequest { group_id: "g".into(), session_timeout_ms: 10_000, ..Default::default() };
+    harness.call(GroupRequest::Join { request, version: 9, client: Client::default() });
+    assert_eq!(harness.listed()[0].2, "classic");
+    assert_whole_retention(harness, Harness::restart);
 }
 
 /// While the disk is full, heartbeats succeed, joins are rejected and session expiry is postponed.

@@ -3,6 +3,7 @@
 //! All topics that are being promoted are sealed together, so a transaction over several of them stays whole.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -12,6 +13,7 @@ use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::mirrors::Phase;
 use engine_runtime::io::Instant;
 use engine_storage::log::PartitionId;
+use engine_storage::shard::message::MirrorProgress;
 use wire::protocol::Uuid;
 
 use super::acls::SourceAcls;
@@ -31,13 +33,13 @@ const GAP_HINT: &str = "; if this lasts, its log ends with offsets that Fetch do
                         transactions there, or write one more record to that partition";
 const MAX_HINTED_GAP: i64 = 16;
 
-/// A state in which the mirror has everything.
+/// A state in which the source accepts no more records.
 #[derive(PartialEq, Eq)]
 struct Settled {
     /// The id of each topic's promotion.
     promotions: BTreeMap<Uuid, i64>,
-    /// The end offset of each partition on both clusters.
-    ends: BTreeMap<PartitionId, i64>,
+    /// The leader epoch and the end offset of each partition on the source.
+    ends: BTreeMap<PartitionId, (i32, i64)>,
 }
 
 /// The results of the round's earlier steps, on which a promotion depends.
@@ -51,7 +53,8 @@ pub(super) struct Prerequisites<'a> {
 
 #[derive(Default)]
 pub(super) struct Promotion {
-    /// The state that every round has found, and since when.
+    /// The state that every round has found, and when the mirror first had all its records. A later change of a local
+    /// leader delays the seal, but says nothing about the source, so it keeps that time.
     settled: Option<(Settled, Instant)>,
     /// The round in which that state had lasted for [`QUIET_TIME`].
     quiet_round: Option<(u32, u32)>,
@@ -82,9 +85,13 @@ impl Promotion {
             return self.seal_when_due(runner, term, settled, since).await;
         }
         match inspect(runner, &image, brokers, prerequisites, promotions).await {
-            Ok(settled) => {
+            Ok((settled, local_obstacle)) => {
                 let since = before.filter(|(before, _)| *before == settled).map(|(_, since)| since);
                 self.quiet_round.take_if(|_| since.is_none());
+                if local_obstacle.is_some() {
+                    self.settled = since.map(|since| (settled, since));
+                    return local_obstacle;
+                }
                 self.seal_when_due(runner, term, settled, since.unwrap_or(mirroring.io().now())).await
             }
             Err(error) => {
@@ -124,14 +131,15 @@ fn offset_of<T: Copy>((offsets, error): &Found<T>, lookup: &Lookup<'_>) -> Resul
     })
 }
 
-/// Returns the state of both clusters if the mirror has everything, and otherwise the first obstacle.
+/// Returns the state of the source, and a clause with the first reason why the copies are not known to be complete.
+/// Fails with any other obstacle.
 async fn inspect(
     runner: &Runner,
     image: &MetadataImage,
     brokers: &mut SourceBrokers,
     Prerequisites { metadata, survey, topics, acl_problem }: &Prerequisites<'_>,
     promotions: BTreeMap<Uuid, i64>,
-) -> Result<Settled> {
+) -> Result<(Settled, Option<String>)> {
     let is_paused = runner.mirror(image).is_some_and(|mirror| mirror.settings.is_paused);
     ensure!(!is_paused, "the mirror is paused; run `corelog mirror alter {} --resume`", runner.name);
     let is_final = runner.mirror(image).is_some_and(|mirror| mirror.is_final);
@@ -163,10 +171,6 @@ async fn inspect(
     if let Some(problem) = survey.damage.as_ref().or(acl_problem.as_ref()) {
         bail!("{problem}");
     }
-    ensure!(
-        survey.trust == Trust::Everything,
-        "the ACLs and configs wait until every partition has been compared with the source"
-    );
     check_fences(runner, brokers, &to_fence).await?;
     let starts = brokers.list_offsets(&lookups, EARLIEST, false).await;
     let stable_ends = brokers.list_offsets(&lookups, LATEST, true).await;
@@ -174,38 +178,64 @@ async fn inspect(
     let log_ends = brokers.epoch_ends(&lookups).await;
     let progress = progress::ask(&runner.mirroring, image, lookups.iter().map(|it| it.id)).await;
     let mut ends = BTreeMap::new();
+    let mut local_obstacle = None;
     for lookup in &lookups {
-        let name = || format!("{}-{}", lookup.topic, lookup.id.partition);
-        let local = progress.get(&lookup.id).with_context(|| format!("{} has no local leader", name()))?;
         let high_watermark = offset_of(&high_watermarks, lookup)?;
         // A source that is itself a copy reports no log end.
         let end = Some(offset_of(&log_ends, lookup)?.1).filter(|end| *end < i64::MAX).unwrap_or(-1).max(high_watermark);
-        // The start of an open transaction may be an offset that cannot be copied yet (M4).
         let stable_end = offset_of(&stable_ends, lookup)?;
-        let missing = end.saturating_sub(local.committed_end);
+        let start = offset_of(&starts, lookup)?;
+        let local = progress.get(&lookup.id);
+        // The start of an open transaction may be an offset that cannot be copied yet (M4).
         ensure!(
-            stable_end >= end || local.committed_end < stable_end,
-            "{} has an open transaction on the source",
-            name()
+            stable_end >= end || local.is_some_and(|local| local.committed_end < stable_end),
+            "{}-{} has an open transaction on the source",
+            lookup.topic,
+            lookup.id.partition
         );
-        ensure!(
-            missing <= 0,
-            "the source has records of {} that are not copied yet{}",
-            name(),
-            if missing <= MAX_HINTED_GAP { GAP_HINT } else { "" }
-        );
-        let is_checked = local.checked_epoch == Some(lookup.leader.1) && local.end == end;
-        ensure!(is_checked, "{} has not been compared with its new leader on the source yet", name());
-        ensure!(
-            !has_deleted_records(image, lookup.id, local.start, offset_of(&starts, lookup)?),
-            "this cluster has deleted records of {} that the source still has; raise --max-disk and `resync`",
-            name()
-        );
-        // A sealed partition no longer follows the source's start, so deleted records would stay.
-        ensure!(local.start >= offset_of(&starts, lookup)?, "{} still has records that the source has deleted", name());
-        ends.insert(lookup.id, end);
+        local_obstacle = local_obstacle.or_else(|| check_copy(image, lookup, local, start..end).err());
+        ends.insert(lookup.id, (lookup.leader.1, end));
     }
-    Ok(Settled { promotions, ends })
+    let mut local_obstacle = local_obstacle.as_ref().map(describe);
+    if local_obstacle.is_none() && survey.trust != Trust::Everything {
+        local_obstacle =
+            Some("the ACLs and configs wait until every partition has been compared with the source".into());
+    }
+    Ok((Settled { promotions, ends }, local_obstacle))
+}
+
+/// Checks that the `local` leader has committed exactly the offsets that the `source` has.
+fn check_copy(
+    image: &MetadataImage,
+    lookup: &Lookup<'_>,
+    local: Option<&MirrorProgress>,
+    source: Range<i64>,
+) -> Result<()> {
+    let name = || format!("{}-{}", lookup.topic, lookup.id.partition);
+    let local = local.with_context(|| format!("{} has no local leader", name()))?;
+    let missing = source.end.saturating_sub(local.end);
+    ensure!(
+        missing <= 0,
+        "the source has records of {} that are not copied yet{}",
+        name(),
+        if missing <= MAX_HINTED_GAP { GAP_HINT } else { "" }
+    );
+    ensure!(local.committed_end >= source.end, "the local replicas have not committed the last records of {}", name());
+    ensure!(
+        local.checked_epoch.is_some(),
+        "the local leader of {} has not compared its log with the source yet",
+        name()
+    );
+    let is_checked = local.checked_epoch == Some(lookup.leader.1) && local.end == source.end;
+    ensure!(is_checked, "{} has not been compared with its new leader on the source yet", name());
+    ensure!(
+        !has_deleted_records(image, lookup.id, local.start, source.start),
+        "this cluster has deleted records of {} that the source still has; raise --max-disk and `resync`",
+        name()
+    );
+    // A sealed partition no longer follows the source's start, so deleted records would stay.
+    ensure!(local.start >= source.start, "{} still has records that the source has deleted", name());
+    Ok(())
 }
 
 async fn check_fences(runner: &Runner, brokers: &mut SourceBrokers, names: &[&str]) -> Result<()> {

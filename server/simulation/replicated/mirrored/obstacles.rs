@@ -663,3 +663,19 @@ fn verification_obeys_the_rate_and_a_quota_of_the_source() {
     });
     assert!(matches!(read_digests(&pair), (40, 1..)));
 }
+
+#[test]
+fn a_local_leader_change_does_not_restart_the_quiet_time_of_a_promotion() {
+    let pair = Pair::start(1, 3);
+    pair.source.create_topic(TOPIC, &[1], &[]);
+    pair.source.produce(10);
+    pair.mirror.create_mirror(settings(".*"));
+    pair.assert_equal(TOPIC);
+    // Node 1 runs the rounds.
+    pair.mirror.move_to(&[2, 3, 1]);
+    pair.mirror.act(Action::Promote { topics: None, needs_fence: false });
+    pair.world.run_for(ms(7_000));
+    pair.mirror.crash(2, CrashKind::PowerLoss);
+    pair.world.run_for(ms(11_000));
+    assert_eq!(pair.mirror.cut().map(|cut| cut.offset), Some(10), "{:?}", pair.mirror.status().promotion_wait);
+}

@@ -125,11 +125,44 @@ impl AdminClient {
 
     /// Returns the durability of those of the topics `names` whose configs the client may describe. The result is empty
     /// for Apache Kafka and for releases up to 0.2.0.
+    ///
+    /// A broker's own `log.flush.interval.messages` can override `durability=relaxed`, and only that broker knows its
+    /// static settings. A topic is therefore relaxed if any replica that responds says so. If none responds, it counts
+    /// as relaxed or as unknown, but never as flushed.
     pub(crate) fn durabilities(&self, names: &[&str]) -> AdminResult<BTreeMap<String, Durability>> {
+        let mut all = self.durabilities_on(Target::Any, names)?;
+        let is_set = |name: &&str| all.get(*name).is_some_and(|it| it.is_relaxed || it.is_overridden);
+        let set = Vec::from_iter(names.iter().copied().filter(is_set));
+        if set.is_empty() {
+            return Ok(all);
+        }
+        let topics = self.find_topics(&set)?;
+        let mut hosted = BTreeMap::<i32, Vec<&str>>::new();
+        for topic in topics.values().flatten() {
+            let replicas = topic.partitions.iter().flat_map(|partition| {
+                partition.replicas.iter().copied().filter(|id| !partition.offline_replicas.contains(id))
+            });
+            BTreeSet::from_iter(replicas).into_iter().for_each(|id| hosted.entry(id).or_default().push(&topic.name));
+        }
+        let hurried = self.with_timeout(CONDITIONS_TIMEOUT);
+        let views = in_parallel(hosted.keys().copied(), |id| hurried.durabilities_on(Target::Broker(*id), &hosted[id]));
+        let views = Vec::from_iter(views.into_values().flatten());
+        for name in set {
+            match views.iter().filter_map(|view| view.get(name)).max_by_key(|it| it.is_relaxed) {
+                Some(weakest) => _ = all.insert(name.to_owned(), *weakest),
+                None if all.get(name).is_some_and(|it| it.is_relaxed) => {}
+                None => _ = all.remove(name),
+            }
+        }
+        Ok(all)
+    }
+
+    /// Returns the durability that the topics `names` have with the settings of `target`.
+    fn durabilities_on(&self, target: Target<'_>, names: &[&str]) -> AdminResult<BTreeMap<String, Durability>> {
         let mut all = BTreeMap::new();
         for chunk in names.chunks(MAX_ROWS) {
             let request = SummaryRequest::Durability(chunk.iter().map(|name| (*name).to_owned()).collect());
-            all.append(&mut self.summary_if_known(&request)?);
+            all.append(&mut self.summary_if_known(target, &request)?);
         }
         Ok(all)
     }
@@ -144,14 +177,18 @@ impl AdminClient {
         let mut all = Vec::new();
         for chunk in partitions.chunks(MAX_ROWS) {
             let request = SummaryRequest::Marks(chunk.iter().map(|id| (id.topic.clone(), id.partition)).collect());
-            all.extend(chunk.iter().cloned().zip(self.summary_if_known::<Vec<Marks>>(&request)?));
+            all.extend(chunk.iter().cloned().zip(self.summary_if_known::<Vec<Marks>>(Target::Any, &request)?));
         }
         Ok(all)
     }
 
-    /// Sends `request` to any broker. Returns an empty response if the broker does not know the request.
-    fn summary_if_known<T: DeserializeOwned + Default>(&self, request: &SummaryRequest) -> AdminResult<T> {
-        match self.summary(Target::Any, request) {
+    /// Sends `request` to `target`. Returns an empty response if the broker does not know the request.
+    fn summary_if_known<T: DeserializeOwned + Default>(
+        &self,
+        target: Target<'_>,
+        request: &SummaryRequest,
+    ) -> AdminResult<T> {
+        match self.summary(target, request) {
             Err(error) if matches!(error.kind, ErrorKind::Unsupported | ErrorKind::Invalid) => Ok(T::default()),
             result => result,
         }

@@ -1,5 +1,6 @@
 //! Tests how the command line and the HTTP API choose, show and explain a topic's durability.
 
+use engine_runtime::version::Version;
 use serde_json::{Value, json};
 use wire::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 
@@ -10,6 +11,7 @@ use crate::cluster::Cluster;
 use crate::explain::expect;
 use crate::http_api::client::Http;
 use crate::http_api::http_address;
+use crate::staging::Stage;
 
 fn start(folder: &Folder, setting: &str) -> (Broker, Cli, Http) {
     let mut command = command(folder);
@@ -60,6 +62,23 @@ fn every_way_to_create_a_topic_gets_and_shows_the_default() {
 }
 
 #[test]
+fn a_topic_has_the_durability_of_its_weakest_replica() {
+    let mut cluster = Cluster::new(108, &[0]);
+    cluster.start(0, &["--set", "log.flush.interval.messages=1"]);
+    cluster.start(1, &[]);
+    (0..2).for_each(|number| cluster.await_ready(number));
+    let topics: [(&str, &[i32], &str); 3] =
+        [("strict", &[0], "flushed"), ("weak", &[1], "relaxed"), ("mixed", &[0, 1], "relaxed")];
+    for (topic, replicas, durability) in topics {
+        Stage(cluster.client_address(0)).create(topic, &[replicas], &[("durability", "relaxed")]);
+        for cli in [0, 1].map(|through| cluster.cli(through)) {
+            await_some("the topic", || (cli.run(&format!("topic describe {topic}")).status == 0).then_some(()));
+            assert_described(&cli, topic, &format!("Durability: {durability}. "));
+        }
+    }
+}
+
+#[test]
 fn an_upgrade_lists_the_relaxed_topics_and_only_a_request_for_one_weakens_it() {
     let folder = Folder::new("durability-upgrade");
     let (broker, cli, _) = start(&folder, "corelog.version.max=2");
@@ -68,7 +87,7 @@ fn an_upgrade_lists_the_relaxed_topics_and_only_a_request_for_one_weakens_it() {
     assert_described(&cli, "a", "set the config again after `corelog cluster upgrade`");
     broker.stop();
 
-    let (_broker, cli, http) = start(&folder, "corelog.version.max=3");
+    let (_broker, cli, http) = start(&folder, &format!("corelog.version.max={}", Version::LATEST));
     let listed = || cli.json("cluster upgrade")["partly_relaxed_topics"].take();
     let upgraded = cli.ok("cluster upgrade");
     assert!(upgraded.contains("  corelog topic alter b --config durability=relaxed\n"), "{upgraded}");

@@ -1,5 +1,8 @@
 //! Leader elections on request.
 
+use std::collections::BTreeMap;
+
+use corelog_broker::stats::summary::{Election, LogEnd};
 use serde::Serialize;
 use wire::protocol::ErrorCode;
 use wire::protocol::messages::elect_leaders::{ElectLeadersRequest, TopicPartitions};
@@ -15,7 +18,7 @@ use super::routing::{MAX_BATCH, Results};
 pub(crate) enum ElectionType {
     /// Moves the leadership to the first replica, if that is in sync.
     Preferred = 0,
-    /// Gives an offline partition any running replica as its leader. Committed records can be lost.
+    /// Gives an offline partition the running replica with the newest log as its leader. Committed records can be lost.
     Unclean = 1,
 }
 
@@ -28,7 +31,30 @@ impl ElectionType {
     }
 }
 
+/// The outcome that an unclean election of one partition would have now.
+#[derive(Debug, Serialize)]
+pub(crate) struct UncleanPlan {
+    #[serde(flatten)]
+    pub id: TopicPartition,
+    /// `None` if no replica can lead.
+    pub leader: Option<i32>,
+    /// False below level 4, where no replica reports its log.
+    pub compares_logs: bool,
+    /// By node id. `None` for a replica that has not reported.
+    pub log_ends: BTreeMap<i32, Option<LogEnd>>,
+}
+
 impl AdminClient {
+    /// Predicts the unclean elections of `partitions`. The result is empty for Apache Kafka and for releases up to
+    /// 0.3.0.
+    pub(crate) fn plan_unclean_leaders(&self, partitions: &[TopicPartition]) -> AdminResult<Vec<UncleanPlan>> {
+        let plans = self.marks(partitions)?.into_iter().filter_map(|(id, marks)| {
+            let Election { unclean_winner, compares_logs, log_ends, .. } = marks.election?;
+            Some(UncleanPlan { id, leader: unclean_winner, compares_logs, log_ends })
+        });
+        Ok(plans.collect())
+    }
+
     /// Returns the sorted partitions that need an election, among `partitions` and those of `topics`. If both are
     /// empty, considers all partitions.
     pub(crate) fn plan_elections(

@@ -145,6 +145,15 @@ impl AdminClient {
         self.ask_offsets(broker, partitions, OffsetSpec::Latest, DEBUGGING_REPLICA_ID)
     }
 
+    /// Asks `broker` once for the high watermarks of `partitions`, which it leads.
+    pub(super) fn latest_offsets(
+        &self,
+        broker: i32,
+        partitions: &[TopicPartition],
+    ) -> AdminResult<Results<TopicPartition, ListedOffset>> {
+        self.ask_offsets(broker, partitions, OffsetSpec::Latest, CONSUMER_ID)
+    }
+
     fn ask_offsets(
         &self,
         broker: i32,

@@ -295,14 +295,22 @@ async fn force_standalone(io: &Io, node: &StoppedNode, confirm: Option<String>) 
     let (_locks, directory) = claim_metadata(io, &node.data_dirs).await.map_err(|error| error.to_string())?;
     let survivor = Survivor::open(io, &directory).await.map_err(|error| error.to_string())?;
     let (image, id) = (survivor.image(), survivor.node_id());
+    let (elections, remedy) = if image.compares_logs() {
+        (
+            "Each partition stays offline until all its replicas have reported their logs; the newest log then leads.",
+            "\nA partition gets a leader once all its replicas run. If a node never returns, run `corelog cluster \
+             elect --unclean`.",
+        )
+    } else {
+        ("A partition may lose acknowledged records if its ISR shrank without this node's knowledge.", "")
+    };
     println!(
         "Node {id} has the metadata of cluster {} up to offset {}: {} topic(s), {} partition(s), voters \
          {:?}.\nContinue only if a majority of these voters is permanently lost, and only on the one \
          survivor with the highest offset.\n- Metadata changes that did not reach this node are lost. A \
          partition that was reassigned since then returns, empty, to\n  its old brokers; its records remain \
-         in the data directories of the new brokers.\n- A partition may lose acknowledged records if its ISR \
-         shrank without this node's knowledge.\n- Every other node stops when it makes contact with this \
-         one, and is not a voter after its restart.",
+         in the data directories of the new brokers.\n- {elections}\n- Every other node stops when it makes \
+         contact with this one, and is not a voter after its restart.",
         image.cluster_id,
         image.offset,
         image.topics.size(),
@@ -324,7 +332,7 @@ async fn force_standalone(io: &Io, node: &StoppedNode, confirm: Option<String>) 
     survivor.force_standalone(io).await.map_err(|error| error.to_string())?;
     println!(
         "Node {id} is now the only voter. Start it with the same options, then add more voters with `corelog \
-         cluster add-controller`."
+         cluster add-controller`.{remedy}"
     );
     Ok(())
 }

@@ -102,10 +102,13 @@ fn an_unclean_election_needs_confirmation() {
     cli.fails("cluster elect t-0", 1, "The election failed for 1 partition");
     cli.fails("cluster elect t-0 --unclean", 2, "can be lost permanently");
     cli.fails("cluster elect t-1 --unclean", 1, "has no partition 1");
-    assert_eq!(
-        cli.ok("cluster elect --topic t --unclean --dry-run"),
-        "Would elect an out-of-sync leader for 1 partition (t-0).\n"
-    );
+    let dry_run = || cli.ok("cluster elect --topic t --unclean --dry-run");
+    let plan = "PARTITION  NODE  LAST EPOCH  END OFFSET  RESULT\n\
+                t-0        1     0           1           leads\n\
+                t-0        2     -           -           no answer\n\
+                Node 2 did not answer, and may have newer records.\n\n\
+                Would elect an out-of-sync leader for 1 partition (t-0).\n";
+    assert_eq!(await_some("the report of node 1", || Some(dry_run()).filter(|it| it.contains("leads"))), plan);
     assert_eq!(cli.json("cluster status")["leaderless"], 1);
     cli.ok("cluster elect t-0 --unclean --yes");
     assert_eq!(cluster.values(0), ["first"]);

@@ -12,9 +12,11 @@ use std::time::{Duration, Instant};
 use engine_coordinator::coordinator::partition_of;
 use regex_automata::meta::Regex;
 use serde_json::Value;
+use testkit::Produce;
 use wire::protocol::messages::alter_partition_reassignments::{
     AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
 };
+use wire::record::BatchBuilder;
 
 use self::members::{Member, commit_offset};
 use crate::broker::{Folder, await_some};
@@ -379,6 +381,44 @@ fn adding_replicas_up_to_the_min_isr_is_no_outage() {
     stage.produce("orders", 1);
     cli.ok("explain orders-0");
     cli.ok("cluster health");
+}
+
+#[test]
+fn a_partition_waits_for_the_leader_that_has_acknowledged_alone() {
+    let mut cluster = brokers(115, 3);
+    let cli = &cluster.cli(0);
+    Stage(cluster.client_address(0)).create("orders", &[&[1, 2]], &[("min.insync.replicas", "2")]);
+    Stage(cluster.client_address(1)).produce("orders", 10);
+    cluster.kill(2);
+    await_some("the ISR to shrink", || cli.run("explain orders-0").stdout.contains("refuses acks=all").then_some(()));
+    let mut batch = BatchBuilder::new();
+    batch.append(-1, None, Some(b"alone"), &[]);
+    let request = Produce::topic("orders").batch(0, batch.finish()).acks(1).timeout_ms(30_000).build();
+    Stage(cluster.client_address(1)).succeed(&request, 9, |it| (it.responses[0].partition_responses[0].error_code, ()));
+    expect(cli, "unreadable-records", "explain orders-0", "below_min_isr");
+    cluster.kill(1);
+    start(&mut cluster, 2);
+    let awaited = expect(cli, "last-leader-awaited", "explain orders-0", "replica_awaited");
+    follow(cli, &awaited, 1, "--yes");
+    await_some("the election", || (cli.json("topic describe orders")["partitions"][0]["leader"] == 2).then_some(()));
+}
+
+#[test]
+fn a_restored_partition_waits_for_every_log() {
+    let mut cluster = brokers(116, 3);
+    let (cli, stage) = (&cluster.cli(0), Stage(cluster.client_address(0)));
+    stage.create("orders", &[&[0, 1, 2]], &[]);
+    stage.produce("orders", 10);
+    let id = cli.json("cluster status")["cluster_id"].take();
+    (0..3).for_each(|number| cluster.kill(number));
+    let data = cluster.folders[0].data().display().to_string();
+    let confirm = format!("--confirm={}", id.as_str().expect("the cluster has an id"));
+    assert!(cluster.output(&["metadata", "force-standalone", &data, &confirm]).status.success());
+    start(&mut cluster, 0);
+    let awaited = expect(cli, "restored-logs-awaited", "explain orders-0", "replica_awaited");
+    assert!(follow(cli, &awaited, 1, "--dry-run").contains("Nodes 1,2 did not answer"));
+    follow(cli, &awaited, 1, "--yes");
+    await_some("the election", || (cli.json("topic describe orders")["partitions"][0]["leader"] == 0).then_some(()));
 }
 
 #[test]

@@ -9,6 +9,7 @@ use engine_control::controller::elections::{self, ElectionType, Reassignment};
 use engine_control::controller::features::FeatureUpdate;
 use engine_control::controller::{ControllerReply, ControllerRequest};
 use engine_metadata::metadata::image::MetadataImage;
+use engine_metadata::metadata::partitions::NO_LEADER;
 use engine_runtime::io::{Instant, YieldBudget};
 use wire::protocol::messages::alter_partition_reassignments::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, ReassignablePartitionResponse,
@@ -36,8 +37,10 @@ use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::authorizer::{Operation, Resource, denial_message};
 use crate::working_memory::charge;
 
-/// How often ElectLeaders checks whether a handover has ended.
-const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// How often ElectLeaders checks whether a handover has ended, or the replicas have reported their logs.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The longest time for which an unclean election waits until the running replicas have reported their logs.
+const MAX_REPORT_WAIT: Duration = Duration::from_secs(5);
 
 /// Length in bytes to which overlong topic names in a request are truncated, to save memory. One more than the longest
 /// valid name, so a truncated name stays invalid.
@@ -122,9 +125,14 @@ pub async fn elect_leaders(broker: &Rc<Broker>, context: &RequestContext) -> Res
     let partitions: Vec<_> =
         topics.iter().flat_map(|(name, indexes)| indexes.iter().map(|index| (truncate_name(name), *index))).collect();
     let error_code = kind.as_ref().err().map_or(ErrorCode::None, |rejected| rejected.error).code();
+    let timeout = Duration::from_millis(request.timeout_ms.max(0) as u64);
+    let deadline = broker.io().now() + timeout;
+    if kind == Ok(ElectionType::Unclean) {
+        // The other half of the timeout is left for the election.
+        wait_for_log_ends(broker, &partitions, MAX_REPORT_WAIT.min(timeout / 2)).await;
+    }
     let is_preferred = kind == Ok(ElectionType::Preferred);
     let (count, requested) = (partitions.len(), kind.map(|kind| ControllerRequest::ElectLeaders { kind, partitions }));
-    let deadline = broker.io().now() + Duration::from_millis(request.timeout_ms.max(0) as u64);
     let mut results = Vec::from_iter(change_partitions(broker, context, count, requested).await?);
     if is_preferred && image.has_handovers() {
         let yield_budget = YieldBudget::new(broker.io());
@@ -151,6 +159,27 @@ pub async fn elect_leaders(broker: &Rc<Broker>, context: &RequestContext) -> Res
     context.respond(&ElectLeadersResponse { error_code, replica_election_results, ..Default::default() })
 }
 
+/// Waits until the running replicas of the `partitions` without a leader have reported their logs, or for `max_wait`.
+/// An unclean election considers only the replicas that have.
+async fn wait_for_log_ends(broker: &Broker, partitions: &[(String, i32)], max_wait: Duration) {
+    let deadline = broker.io().now() + max_wait;
+    let yield_budget = YieldBudget::new(broker.io());
+    for (topic, index) in partitions {
+        yield_budget.spend(1).await;
+        let misses_report = || {
+            let image = broker.image();
+            let state = image.topic(topic).and_then(|topic| image.partition(topic.id, *index));
+            state.is_some_and(|state| state.leader == NO_LEADER && !image.has_all_log_ends(state))
+        };
+        while misses_report() {
+            if broker.io().now() >= deadline || broker.is_stopping() {
+                return;
+            }
+            broker.io().sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
 /// Waits for the end of a partition's handover, and returns the result of its preferred election. Tools check the leader
 /// directly after a success.
 async fn wait_for_preferred_leader(broker: &Broker, topic: &str, index: i32, deadline: Instant) -> ErrorCode {
@@ -162,7 +191,7 @@ async fn wait_for_preferred_leader(broker: &Broker, topic: &str, index: i32, dea
             Some(_) if broker.io().now() >= deadline || broker.is_stopping() => return ErrorCode::RequestTimedOut,
             Some(_) => {}
         }
-        broker.io().sleep(HANDOVER_POLL_INTERVAL).await;
+        broker.io().sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -6,7 +6,9 @@ use std::rc::Rc;
 use engine_metadata::metadata::configs::effective;
 use engine_metadata::metadata::configs::topic_configs::{DURABILITY, TopicConfig};
 use engine_metadata::metadata::degraded::BrokerCondition;
+use engine_metadata::metadata::elections::Contest;
 use engine_metadata::metadata::image::{MetadataImage, Topic};
+use engine_metadata::metadata::partitions::PartitionState;
 use engine_metadata::metadata::{features, is_internal};
 use engine_runtime::io::YieldBudget;
 use engine_runtime::stats::groups::TopicLag;
@@ -24,8 +26,9 @@ use crate::security::authorizer::{Operation, Resource};
 use crate::stats::node::slow_nodes;
 use crate::stats::ranking::Ranking;
 use crate::stats::summary::{
-    CachedTotals, Durability, Event, Handover, LagOrder, LaggingGroup, MAX_ROWS, Marks, NodeConditions, NodeUsage,
-    PartitionCounts, Slowness, SummaryRequest, TopicPage, TopicQuery, TopicRow, TopicUsage, Totals,
+    CachedTotals, Durability, Election, Event, Handover, LagOrder, LaggingGroup, LogEnd, MAX_ROWS, Marks,
+    NodeConditions, NodeUsage, PartitionCounts, Slowness, SummaryRequest, TopicPage, TopicQuery, TopicRow, TopicUsage,
+    Totals,
 };
 
 /// The longest request body that is parsed. It fits [`MAX_ROWS`] topic names, or one group id.
@@ -57,6 +60,21 @@ pub async fn serve(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
 
 fn json(value: &impl Serialize) -> Vec<u8> {
     serde_json::to_vec(value).expect("the response is serializable as JSON")
+}
+
+fn election(image: &MetadataImage, state: &PartitionState) -> Election {
+    let log_end =
+        |broker| image.log_end(state, broker).map(|it| LogEnd { last_epoch: it.epoch, end_offset: it.offset });
+    Election {
+        compares_logs: image.compares_logs(),
+        log_ends: state.replicas.iter().map(|broker| (*broker, log_end(*broker))).collect(),
+        isr: state.isr.clone(),
+        unclean_winner: image.unclean_winner(state),
+        // Below level 4, `force-standalone` only records the next election as unclean.
+        is_restored: state.contest == Some(Contest::Restored) || state.unclean_epoch > state.leader_epoch,
+        is_forced: matches!(state.contest, Some(Contest::Forced(_))),
+        has_stale_elr: state.has_stale_elr,
+    }
 }
 
 struct Summarizer<'a> {
@@ -120,7 +138,10 @@ impl Summarizer<'_> {
             R::Events { after_ms } => json(&self.events(after_ms).await),
             R::Conditions => json(&self.conditions()),
             R::Durability(names) => json(&self.durability(&names).await),
-            R::Marks(partitions) => json(&self.marks(&partitions).await),
+            R::Marks(partitions) => {
+                let _permit = response_permit(broker).await;
+                json(&self.marks(&partitions).await)
+            }
         })
     }
 
@@ -180,12 +201,16 @@ impl Summarizer<'_> {
             let topic = image.topics.get(&id.topic_id).filter(|topic| self.sees_topic(&topic.name))?;
             let state = &topic.partitions[id.partition as usize];
             let is_own = state.leader == self.broker.settings().node_id;
+            let waits_for = Vec::from_iter(state.isr.iter().copied().filter(|it| is_own && awaited.contains(it)));
+            let min_isr = state.effective_min_isr(image.min_insync_replicas(topic));
             Some(Handover {
                 topic: topic.name.clone(),
                 partition: id.partition,
                 leader: state.leader,
                 successor: state.successor?,
-                waits_for: state.isr.iter().copied().filter(|member| is_own && awaited.contains(member)).collect(),
+                is_optional: !image.is_handover_required(state),
+                needs_awaited: state.isr.len() - waits_for.len() < min_isr,
+                waits_for,
             })
         })
         .collect()
@@ -317,8 +342,9 @@ impl Summarizer<'_> {
         for (name, index) in partitions.iter().take(MAX_ROWS) {
             self.yield_budget.spend(2).await;
             let marks = image.topic(name).filter(|_| self.sees_topic(name)).and_then(|topic| {
-                let offsets = image.partition(topic.id, *index)?.marks.iter().copied().collect();
-                Some(Marks { allows_receipts: topic.allows_receipts, offsets })
+                let state = image.partition(topic.id, *index)?;
+                let offsets = state.marks.iter().copied().collect();
+                Some(Marks { allows_receipts: topic.allows_receipts, offsets, election: Some(election(&image, state)) })
             });
             all.push(marks.unwrap_or_default());
         }

@@ -93,7 +93,7 @@ impl Durability {
     }
 }
 
-/// The restarted replicas of a partition without a leader. Empty for a partition that the client may not describe.
+/// The state of the election of a partition without a leader. Empty for a partition that the client may not describe.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Marks {
@@ -101,6 +101,39 @@ pub struct Marks {
     pub allows_receipts: bool,
     /// The offset at which the log of each marked replica ended after its restart, by broker id.
     pub offsets: BTreeMap<i32, i64>,
+    /// `None` in the responses of releases up to 0.3.0.
+    pub election: Option<Election>,
+}
+
+/// The controller's knowledge of the logs of a partition without a leader.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Election {
+    /// True if the replicas report their logs, which they do from level 4.
+    pub compares_logs: bool,
+    /// The end of each replica's log, by broker id. `None` for a replica that has not reported.
+    pub log_ends: BTreeMap<i32, Option<LogEnd>>,
+    /// The ISR. Kafka's APIs show it as empty if all its members are fenced.
+    pub isr: Vec<i32>,
+    /// The replica that an unclean election would take now.
+    pub unclean_winner: Option<i32>,
+    /// True if the partition has had no leader since `force-standalone`, so its logs may be newer than its metadata.
+    pub is_restored: bool,
+    /// True if the last leader was replaced without a handover, and the controller waits for the reports.
+    pub is_forced: bool,
+    /// True if the last leader may have acknowledged records with `acks=1` that are missing on the eligible leader
+    /// replicas.
+    pub has_stale_elr: bool,
+}
+
+/// The end of a replica's log. The newer of two logs compares as greater.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LogEnd {
+    /// The leader epoch of the last record, or -1 if the log has had none.
+    pub last_epoch: i32,
+    /// The offset after the last record.
+    pub end_offset: i64,
 }
 
 /// Counts of partitions. A partition counts only under its worst condition: leaderless, then under min ISR.
@@ -187,6 +220,10 @@ pub struct Handover {
     pub successor: i32,
     /// The ISR members for which the leader's handovers wait. Only the leader knows them.
     pub waits_for: Vec<i32>,
+    /// True if the leader may keep the partition, as in a preferred election.
+    pub is_optional: bool,
+    /// True if the ISR would fall below its minimum size without the members in `waits_for`.
+    pub needs_awaited: bool,
 }
 
 /// The state of a broker that the controller finds slow, or that an operator has taken out of its ISRs.

@@ -165,7 +165,17 @@ pub(in crate::admin) struct PartitionFacts {
     /// The configured `min.insync.replicas`.
     pub min_isr: Option<usize>,
     pub logs: BTreeMap<i32, LogFacts>,
+    /// Read only below the minimum ISR size.
+    pub latest_offset: Option<LatestOffset>,
     pub transactions: Vec<OpenTransaction>,
+}
+
+/// A leader's response to a consumer that asks for the end of the log.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::admin) enum LatestOffset {
+    HighWatermark(i64),
+    /// The high watermark is below the start of the leader's epoch, so an earlier leader may have given a higher one.
+    Unavailable,
 }
 
 /// One replica's log.

@@ -11,12 +11,15 @@ use corelog_broker::stats::report::NodeStatsRequest;
 use engine::mirror::api::{MirrorStatus, State, TopicStatus};
 use engine_coordinator::coordinator::CoordinatorKind;
 use engine_metadata::metadata::configs::topic_configs::READ_ONLY;
+use wire::protocol::ErrorCode;
 use wire::protocol::messages::describe_topic_partitions::{
     DescribeTopicPartitionsRequest, RequestCursor, TopicRequest,
 };
 
 use super::command::{Command, Subject};
-use super::facts::{Controller, DirFacts, Facts, GroupFacts, LogFacts, MirrorFacts, PartitionFacts, Thresholds};
+use super::facts::{
+    Controller, DirFacts, Facts, GroupFacts, LatestOffset, LogFacts, MirrorFacts, PartitionFacts, Thresholds,
+};
 use super::finding::Explanation;
 use super::words::{join, nodes};
 use super::{diagnosis, groups, partitions, stopping};
@@ -324,6 +327,7 @@ impl<'c> Survey<'c> {
         }
         self.observe(subject, topic.as_ref());
         self.find_stable_positions();
+        self.read_latest_offsets();
         self.read_candidate_ends();
         if !matches!(subject, Subject::Node(_)) {
             self.read_transactions();
@@ -476,6 +480,25 @@ impl<'c> Survey<'c> {
         let offline = Vec::from_iter(offline.map(|(id, _)| id.clone()));
         for (id, marks) in self.note("The marks", self.admin.marks(&offline)).into_iter().flatten() {
             self.facts.partitions.entry(id).and_modify(|state| state.marks = marks);
+        }
+    }
+
+    /// Reads how far consumers can read the partitions below their minimum ISR size.
+    fn read_latest_offsets(&mut self) {
+        let mut by_node = BTreeMap::<_, Vec<_>>::new();
+        for (id, state) in self.facts.partitions.iter().filter(|(_, state)| state.is_below_min_isr()) {
+            if let Some(leader) = state.leader.filter(|leader| state.logs.contains_key(leader)) {
+                by_node.entry(leader).or_default().push(id.clone());
+            }
+        }
+        let ask = |node: &i32| self.client_for(*node).latest_offsets(*node, &by_node[node]);
+        for (id, result) in in_parallel(by_node.keys().copied(), ask).into_values().flatten().flatten() {
+            let latest = match result {
+                Ok(listed) => LatestOffset::HighWatermark(listed.offset),
+                Err(error) if error.code == Some(ErrorCode::OffsetNotAvailable) => LatestOffset::Unavailable,
+                Err(_) => continue,
+            };
+            self.facts.partitions.entry(id).and_modify(|state| state.latest_offset = Some(latest));
         }
     }
 

@@ -14,6 +14,7 @@
 
 pub(crate) mod command;
 pub(super) mod diagnosis;
+mod elections;
 pub(crate) mod facts;
 pub(crate) mod finding;
 pub(super) mod gather;

@@ -5,7 +5,7 @@ use engine_metadata::metadata::degraded::MIN_COPIES;
 use engine_metadata::metadata::is_internal;
 
 use super::command::{Command, Subject};
-use super::facts::{Controller, Facts, NodeState, PartitionFacts};
+use super::facts::{Controller, Facts, LatestOffset, NodeState, PartitionFacts};
 use super::finding::{Cause, Finding};
 use super::words::{about, agree, capitalized, count_is, join, millis, nodes};
 use crate::admin::metadata::TopicPartition;
@@ -114,7 +114,7 @@ impl<'f> Partition<'f> {
         // A move can raise the minimum above the number of old replicas.
         let missing = if missing.is_empty() { state.adding.clone() } else { missing };
         let risk = match state.effective_min_isr() {
-            _ if finding.cause == Cause::BelowMinIsr => None,
+            _ if finding.cause == Cause::BelowMinIsr => Some(self.unreadable_records(leader)),
             _ if in_sync == 1 => Some(format!("It works, but goes offline if node {leader} fails too.")),
             Some(min) if in_sync == min => Some("It works, but refuses acks=all if one more replica fails.".to_owned()),
             _ => None,
@@ -122,15 +122,36 @@ impl<'f> Partition<'f> {
         Some(self.with_remedy(finding.of(id, &missing).details(self.reasons(&missing)).details(risk), &missing))
     }
 
+    /// Returns the sentences on the records that consumers cannot read below the minimum ISR size.
+    fn unreadable_records(self, leader: i32) -> String {
+        const UNTIL: &str = "until enough replicas are in sync";
+        match self.state.latest_offset {
+            Some(LatestOffset::HighWatermark(offset)) => format!(
+                "Consumers cannot read the records from offset {} on {UNTIL}. They can read the earlier ones.",
+                number(offset)
+            ),
+            Some(LatestOffset::Unavailable) => format!(
+                "Consumers cannot read the newest records, or get the latest offset, {UNTIL}. They can read the \
+                 records that node {leader} knows to be committed."
+            ),
+            None => format!("Consumers can read the committed records, but no new ones {UNTIL}."),
+        }
+    }
+
     fn without_leader(self) -> Finding {
         let Partition { facts, id, state } = self;
+        if let Some(finding) = self.awaiting_newest_log() {
+            return finding;
+        }
         let (blocked, running): (Vec<i32>, Vec<i32>) =
             state.replicas.iter().partition(|id| self.obstacle(**id).is_some());
         let electable = state.electable.clone().unwrap_or_else(|| blocked.clone());
         let awaited = Vec::from_iter(electable.iter().copied().filter(|id| blocked.contains(id)));
         let present = Vec::from_iter(electable.iter().copied().filter(|id| running.contains(id)));
         if !awaited.is_empty() && !present.is_empty() && present.iter().all(|id| state.marks.offsets.contains_key(id)) {
-            return self.awaiting_replicas(&awaited, &present);
+            let highest = present.iter().filter_map(|node| state.marks.offsets.get(node)).max();
+            let finding = self.awaiting_replicas(&awaited).detail(RESTART_RISK).details(self.marks());
+            return self.with_unclean_election(finding.details(self.log_ends()), &awaited, highest.copied());
         }
         if !present.is_empty() || blocked.is_empty() && state.electable.is_none() {
             return self.awaiting_election(
@@ -169,24 +190,24 @@ impl<'f> Partition<'f> {
                 finding.step(format!("start {choices} with its disk, and nothing is lost"), Command::WaitUntilHealthy)
             }
         };
-        // An unclean election selects the first running replica.
-        match running.first() {
+        // Releases up to 0.3.0 and Apache Kafka elect the first running replica.
+        let winner = state.marks.election.as_ref().map_or(running.first().copied(), |it| it.unclean_winner);
+        finding = finding.details(self.log_ends());
+        match &winner {
             Some(node) if facts.controller != Controller::Missing => {
                 let log = state.logs.get(node);
                 let has = log.map_or(String::new(), |log| format!(", with {} of the partition", size(log.size_bytes)));
                 let at_least =
                     log.filter(|log| log.offset_lag > 0).map(|log| format!(": at least {}", number(log.offset_lag)));
-                let lost = match log.and_then(|log| log.end_offset) {
+                let lost = match self.end_offset(*node) {
                     Some(end) => format!("from offset {} on", number(end)),
                     None => "written since it left the ISR".to_owned(),
                 };
-                let finding = finding
-                    .detail(format!("Node {node} is up but out of sync{has}."))
-                    .detail(format!("Electing it would lose every record {lost}{}.", at_least.unwrap_or_default()));
-                match electable
-                    .iter()
-                    .any(|id| self.obstacle(*id) == Some(Obstacle::Down) && facts.may_be_restarting(*id))
-                {
+                let finding = finding.detail(format!("Node {node} is up but out of sync{has}.")).detail(format!(
+                    "An unclean election would take it, and lose every record {lost}{}.",
+                    at_least.unwrap_or_default()
+                ));
+                match electable.iter().any(|id| self.may_return(*id)) {
                     true => finding,
                     false => finding.step(
                         "if the complete replicas are permanently lost, accept the loss",
@@ -199,29 +220,47 @@ impl<'f> Partition<'f> {
         }
     }
 
-    /// Returns the finding for a partition whose running electable replicas, `present`, all have marks. It waits for
-    /// the other electable replicas, `awaited`.
-    fn awaiting_replicas(self, awaited: &[i32], present: &[i32]) -> Finding {
-        let Partition { facts, id, state } = self;
+    /// Returns the finding for a partition whose election waits for the replicas `awaited`, with the step that brings
+    /// them back.
+    pub(super) fn awaiting_replicas(self, awaited: &[i32]) -> Finding {
+        let id = self.id;
         let summary = format!("{id} is offline: it waits for {}, which may have more records.", nodes(awaited));
+        let (blocked, silent): (Vec<i32>, Vec<i32>) = awaited.iter().partition(|node| self.is_blocked(**node));
         let finding = Finding::new(Cause::ReplicaAwaited, summary)
             .of(id, awaited)
-            .details(self.reasons(awaited))
-            .detail(RESTART_RISK)
-            .details(self.marks());
-        let finding = match awaited.iter().find(|id| self.obstacle(**id) != Some(Obstacle::Down)) {
-            Some(node) => finding.step(format!("repair node {node}"), Command::Explain(Subject::Node(*node))),
-            None => finding.step(start_with_disks(awaited), Command::WaitUntilHealthy),
-        };
-        let may_return = |id: &i32| self.obstacle(*id) == Some(Obstacle::Down) && facts.may_be_restarting(*id);
-        let highest = present.iter().filter_map(|node| state.marks.offsets.get(node)).max();
-        match highest.filter(|_| facts.controller != Controller::Missing && !awaited.iter().any(may_return)) {
-            Some(end) => finding.step(
-                format!("stop waiting, and lose any acknowledged records from offset {} on", number(end)),
-                Command::ElectUnclean(id.clone()),
-            ),
-            None => finding,
+            .details(self.reasons(&blocked))
+            .details(silent.iter().map(|node| format!("Node {node} is running, but has not reported its log yet.")));
+        match (blocked.iter().find(|id| self.obstacle(**id) != Some(Obstacle::Down)), silent.first()) {
+            (Some(node), _) => finding.step(format!("repair node {node}"), Command::Explain(Subject::Node(*node))),
+            (None, Some(node)) if blocked.is_empty() => {
+                finding.step(format!("if this lasts, check node {node}"), Command::Explain(Subject::Node(*node)))
+            }
+            (None, _) => finding.step(start_with_disks(&blocked), Command::WaitUntilHealthy),
         }
+    }
+
+    /// Adds the step that ends the wait for `awaited`, if a running replica can lead, whose log ends at `end`.
+    pub(super) fn with_unclean_election(self, finding: Finding, awaited: &[i32], end: Option<i64>) -> Finding {
+        let may_end_by_itself = awaited.iter().any(|node| self.may_return(*node));
+        let winner = self.state.marks.election.as_ref().and_then(|it| it.unclean_winner);
+        let finding = finding.details(winner.map(|node| format!("An unclean election would take node {node}.")));
+        match end {
+            Some(end) if self.facts.controller != Controller::Missing && !may_end_by_itself => finding.step(
+                format!("stop waiting, and lose any acknowledged records from offset {} on", number(end)),
+                Command::ElectUnclean(self.id.clone()),
+            ),
+            _ => finding,
+        }
+    }
+
+    /// Returns true if `node` is down, but not for long enough to count as lost.
+    fn may_return(self, node: i32) -> bool {
+        self.obstacle(node) == Some(Obstacle::Down) && self.facts.may_be_restarting(node)
+    }
+
+    /// Returns true if `node` cannot replicate the partition.
+    pub(super) fn is_blocked(self, node: i32) -> bool {
+        self.obstacle(node).is_some()
     }
 
     /// Returns a sentence with the partition's marks, if it has any.
@@ -232,7 +271,7 @@ impl<'f> Partition<'f> {
     }
 
     /// Completes a finding about a partition that only needs the controller to elect a leader.
-    fn awaiting_election(self, finding: Finding) -> Finding {
+    pub(super) fn awaiting_election(self, finding: Finding) -> Finding {
         match self.facts.controller {
             Controller::Missing => finding
                 .detail("Only an active controller can elect a leader, and the cluster has none.")

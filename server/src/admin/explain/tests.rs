@@ -4,16 +4,16 @@
 use std::time::Duration;
 
 use corelog_broker::stats::report::{ProducerMemoryReport, StorageFaults};
-use corelog_broker::stats::summary::{Marks, Slowness};
+use corelog_broker::stats::summary::{Election, Handover, LogEnd, Marks, Slowness};
 use engine::mirror::api::{MirrorStatus, PartitionStatus, State, Stop, StopReason, TopicStatus};
 use engine_metadata::metadata::degraded::SlowCause;
 use engine_metadata::metadata::slow_nodes::{SlowNode, Treatment};
 
 use super::command::{Command, Subject};
 use super::facts::{
-    Controller, DirFacts, Facts, GroupFacts, LogFacts, MirrorFacts, NodeFacts, PartitionFacts, Thresholds,
+    Controller, DirFacts, Facts, GroupFacts, LatestOffset, LogFacts, MirrorFacts, NodeFacts, PartitionFacts, Thresholds,
 };
-use super::finding::{Cause, Explanation};
+use super::finding::{Cause, Explanation, Finding};
 use super::{diagnosis, stopping};
 use crate::admin::groups::{GroupDescription, GroupKind, GroupMember, GroupPartition};
 use crate::admin::metadata::TopicPartition;
@@ -134,19 +134,56 @@ fn a_group_with_an_unknown_lag_is_not_said_to_have_none() {
 
 #[test]
 fn a_handover_names_the_node_for_which_it_waits() {
-    use corelog_broker::stats::summary::Handover;
     for (waits_for, node, reason) in [
         (vec![2], 2, "node 2 to copy the last records"),
         (vec![], 0, "node 0 to flush its records and request the election"),
     ] {
         let mut facts = cluster(1);
-        let handover = Handover { topic: "orders".into(), partition: 0, leader: 0, successor: 1, waits_for };
+        let handover = Handover {
+            topic: "orders".into(),
+            partition: 0,
+            leader: 0,
+            successor: 1,
+            waits_for,
+            ..Handover::default()
+        };
         facts.conditions.handovers = vec![Handover { topic: "other".into(), ..handover.clone() }, handover];
         let explanation = of_partition(&facts);
         assert_eq!((causes(&explanation), explanation.healthy), (vec![Cause::HandoverWaiting], true));
         let summary = format!("The handover of orders-0 from node 0 to node 1 waits for {reason}.");
         assert_eq!(explanation.findings[0].summary, summary);
         assert_eq!(first_remedies(&explanation), [Command::Explain(Subject::Node(node))]);
+    }
+}
+
+#[test]
+fn only_a_silent_leader_is_said_to_lose_its_partition_by_force() {
+    for (waits_for, is_optional, needs_awaited, end) in [
+        (vec![], false, false, "If node 0 is silent for 15 seconds, the controller forces the election."),
+        (vec![2], true, true, "The move is cancelled if a follower makes no progress."),
+        (vec![2], false, false, "A follower that makes no progress leaves the ISR."),
+        (vec![2], false, true, "or replica.lag.time.max.ms removes it from the ISR."),
+    ] {
+        let mut facts = cluster(1);
+        let topic = "orders".into();
+        facts.conditions.handovers =
+            vec![Handover { topic, partition: 0, leader: 0, successor: 1, waits_for, is_optional, needs_awaited }];
+        let details = of_partition(&facts).findings[0].details.join(" ");
+        assert!(details.ends_with(end), "{details}");
+    }
+}
+
+#[test]
+fn below_the_min_isr_the_unreadable_records_are_named() {
+    for (latest, words) in [
+        (LatestOffset::HighWatermark(100), "cannot read the records from offset 100 on"),
+        (LatestOffset::Unavailable, "cannot read the newest records, or get the latest offset"),
+    ] {
+        let mut facts = cluster(1);
+        first(&mut facts).isr = vec![0];
+        first(&mut facts).latest_offset = Some(latest);
+        let finding = &of_partition(&facts).findings[0];
+        assert!(finding.cause == Cause::BelowMinIsr && finding.details.concat().contains(words), "{finding:?}");
     }
 }
 
@@ -238,7 +275,7 @@ fn with_marks(offsets: &[(i32, i64)]) -> Facts {
     *first(&mut facts) = PartitionFacts {
         replicas: vec![0, 1, 2],
         electable: Some(vec![0, 1, 2]),
-        marks: Marks { allows_receipts: true, offsets: offsets.iter().copied().collect() },
+        marks: Marks { allows_receipts: true, offsets: offsets.iter().copied().collect(), election: None },
         ..PartitionFacts::default()
     };
     facts
@@ -268,6 +305,50 @@ fn a_partition_with_marks_needs_all_its_electable_replicas() {
     let finding = of_partition(&facts).findings.remove(0);
     assert_eq!(finding.cause, Cause::AllReplicasDown);
     assert_eq!(finding.next[0].action, "start nodes 0, 1 and 2 with their disks");
+}
+
+/// Returns the finding for a partition without a leader. Node 0 is down, and node 2 has a newer log than node 1.
+fn with_election(isr: &[i32], electable: &[i32], election: Election) -> Finding {
+    let mut facts = with_marks(&[]);
+    let end = |last_epoch, end_offset| election.compares_logs.then_some(LogEnd { last_epoch, end_offset });
+    let log_ends = [(0, None), (1, end(3, 110)), (2, end(4, 105))].into();
+    let partition = first(&mut facts);
+    partition.electable = Some(electable.to_vec());
+    partition.marks =
+        Marks { election: Some(Election { log_ends, isr: isr.to_vec(), ..election }), ..Marks::default() };
+    partition.logs.insert(2, LogFacts { end_offset: Some(105), ..LogFacts::default() });
+    of_partition(&facts).findings.remove(0)
+}
+
+#[test]
+fn every_wait_for_a_newer_log_names_the_ends_and_the_unclean_winner() {
+    let plain = || Election { compares_logs: true, unclean_winner: Some(2), ..Election::default() };
+    let stale = || Election { has_stale_elr: true, ..plain() };
+    let cases: [(&[i32], &[i32], _, _, _); 4] = [
+        (&[0], &[0], plain(), Cause::LastInSyncReplicaDown, "Node 2 is up but out of sync"),
+        (&[], &[], Election { is_restored: true, ..plain() }, Cause::ReplicaAwaited, "until all have reported"),
+        (&[0], &[0, 2], stale(), Cause::ReplicaAwaited, "outside the ISR may miss those records"),
+        (&[], &[0, 2], stale(), Cause::ReplicaAwaited, "The newest log of the electable replicas will lead"),
+    ];
+    for (isr, electable, election, cause, words) in cases {
+        let finding = with_election(isr, electable, election);
+        let text = format!("{finding:?}");
+        let ends = "The log of node 1 ends at offset 110, in leader epoch 3. The log of node 2 ends at offset 105, in \
+                    leader epoch 4. Node 0 has not reported its log.";
+        assert!(finding.cause == cause && text.contains(words) && finding.details.join(" ").contains(ends), "{text}");
+        assert!(finding.next[0].action.starts_with("start node 0") && text.contains("from offset 105 on"), "{text}");
+        assert_eq!(finding.next[1].command, Some(Command::ElectUnclean(id(0))));
+    }
+    let forced = with_election(&[1, 2], &[1, 2], Election { is_forced: true, ..plain() });
+    assert!(forced.cause == Cause::NoLeader && forced.details[0].contains("without a handover"), "{forced:?}");
+    assert_eq!(with_election(&[1], &[1, 2], stale()).cause, Cause::NoLeader, "the last leader is back");
+}
+
+#[test]
+fn a_restored_isr_is_not_said_to_be_complete() {
+    let election = Election { is_restored: true, unclean_winner: Some(1), ..Election::default() };
+    let text = format!("{:?}", with_election(&[0], &[0], election));
+    assert!(text.contains("out of sync may have the newest log") && !text.contains("all committed"), "{text}");
 }
 
 #[test]
@@ -385,7 +466,7 @@ fn a_node_that_may_be_restarting_is_not_given_up() {
             PartitionFacts { replicas: vec![0, 1], electable: Some(vec![0]), logs, ..PartitionFacts::default() };
         let text = format!("{:?}", diagnosis::diagnose(&facts, &Subject::Cluster));
         assert_eq!([text.contains("ElectUnclean"), text.contains("permanently lost")], [is_lost; 2], "{text}");
-        assert!(text.contains("would lose every record from offset 1,200 on"), "{text}");
+        assert!(text.contains("and lose every record from offset 1,200 on"), "{text}");
     }
 }
 

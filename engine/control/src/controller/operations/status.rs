@@ -50,6 +50,22 @@ impl View<'_> {
             .fold(queued, |sum, (_, it, copied)| Work { moves: sum.moves + 1, bytes: sum.bytes + it.bytes - copied })
     }
 
+    /// Returns a sentence about the handovers of `leader` whose ISR can spare no member, if it has any. A stuck
+    /// follower holds up only those, because it leaves the other ISRs (handover H10 and H11).
+    fn handover_wait(&self, leader: i32) -> Option<String> {
+        let mut waiting = self.image.nominations.of(leader).filter(|id| {
+            let topic = &self.image.topics[&id.topic_id];
+            let state = &topic.partitions[id.partition as usize];
+            state.isr.len() <= state.effective_min_isr(self.image.min_insync_replicas(topic))
+        });
+        let name = self.name(waiting.next()?);
+        Some(format!(
+            "{} partition(s), such as {name}, wait until every in-sync replica has their last records, because \
+             min.insync.replicas needs them all. `corelog explain node {leader}` names the replica that is behind.",
+            1 + waiting.count()
+        ))
+    }
+
     /// Describes `operation`.
     pub(crate) async fn status(
         &self,
@@ -75,6 +91,9 @@ impl View<'_> {
             reason: reason.or_else(|| progress.outcome.clone()),
             moving: Vec::new(),
         };
+        if is_running && status.reason.is_none() {
+            status.reason = definition.goal.node().and_then(|node| self.handover_wait(node));
+        }
         match definition.goal {
             _ if !is_running => {}
             Goal::Drain { node } => {

@@ -87,3 +87,15 @@ fn the_wait_of_a_preferred_election_does_not_count_towards_forcing() {
     it.apply(MetadataRecord::BrokerCondition { id: leader, condition: Some(BrokerCondition::Stopping) });
     assert_eq!([1, 2].map(|timeouts| timers.poll(after(timeouts), &it.image())), [None, Some(leader)]);
 }
+
+#[test]
+fn a_drain_says_that_it_waits_for_an_isr_that_can_spare_no_member() {
+    for (factor, is_waiting) in [(2, true), (3, false)] {
+        let mut it = stalled(3, 1, factor);
+        it.cluster.alter(named("t"), &[("min.insync.replicas", SET, Some("2"))]).unwrap();
+        let id = it.start(Goal::Drain { node: it.states()[0].leader });
+        it.tick(SECOND);
+        let reason = it.status(id).reason;
+        assert_eq!(reason.as_ref().is_some_and(|it| it.contains("such as t-0, wait until")), is_waiting, "{reason:?}");
+    }
+}

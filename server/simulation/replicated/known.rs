@@ -35,6 +35,8 @@ pub(super) struct ClientHistory {
     records: BTreeMap<TopicPartition, BTreeMap<i64, Record>>,
     /// The highest end offset observed or acknowledged in each leader epoch.
     ends: BTreeMap<TopicPartition, BTreeMap<i32, i64>>,
+    /// The highest high watermark that the leader of each epoch has reported in a fetch.
+    leader_ends: BTreeMap<(TopicPartition, i32), i64>,
     /// The highest log start offset that DeleteRecords has returned.
     pub starts: BTreeMap<TopicPartition, i64>,
     /// Whether each transaction committed, by number; `None` if its producer does not know.
@@ -65,8 +67,7 @@ impl ClientHistory {
         records.and_then(BTreeMap::last_key_value).map_or(0, |(offset, _)| offset + 1)
     }
 
-    /// Returns the lowest end offset that a leader of `epoch` may report (replication S7: the visible end never goes
-    /// back).
+    /// Returns the lowest latest offset that a leader of `epoch` may report (replication S7: it never goes back).
     pub(super) fn min_end(&self, partition_id: TopicPartition, epoch: i32) -> i64 {
         self.ends.get(&partition_id).and_then(|ends| ends.range(..=epoch).map(|(_, end)| *end).max()).unwrap_or(0)
     }
@@ -77,6 +78,17 @@ impl ClientHistory {
             "{partition_id:?} reports end offset {end} in epoch {epoch}, after reporting {min}"
         );
         let known = self.ends.entry(partition_id).or_default().entry(epoch).or_default();
+        *known = end.max(*known);
+    }
+
+    /// Returns the lowest high watermark that the leader of `epoch` may report in a fetch.
+    pub(super) fn leader_end(&self, partition_id: TopicPartition, epoch: i32) -> i64 {
+        self.leader_ends.get(&(partition_id, epoch)).copied().unwrap_or(0)
+    }
+
+    pub(super) fn observe_leader_end(&mut self, partition_id: TopicPartition, epoch: i32, min: i64, end: i64) {
+        self.observe_end(partition_id, epoch, min, end);
+        let known = self.leader_ends.entry((partition_id, epoch)).or_default();
         *known = end.max(*known);
     }
 

@@ -378,6 +378,7 @@ async fn fetch(
     let metadata = router.partition(partition_id)?;
     let replica = replica.unwrap_or(metadata.leader);
     let min = clients.known.borrow().min_end(partition_id, metadata.epoch);
+    let min_in_epoch = clients.known.borrow().leader_end(partition_id, metadata.epoch);
     let request = Fetch::topic_id(metadata.topic_id)
         .partition(partition_id.1, offset)
         .leader_epoch(metadata.epoch)
@@ -393,7 +394,14 @@ async fn fetch(
             clients.known.borrow_mut().observe_end(partition_id, metadata.epoch, 0, reported.high_watermark)
         }
         ErrorCode::None => {
-            clients.known.borrow_mut().observe_end(partition_id, metadata.epoch, min, reported.high_watermark)
+            let end = reported.high_watermark;
+            clients.known.borrow_mut().observe_leader_end(partition_id, metadata.epoch, min_in_epoch, end);
+            // A new leader's high watermark may be behind, but then it must not report a latest offset.
+            if end < min
+                && let Ok(latest) = list_offset_in(router, partition_id, metadata.epoch, -1, 0).await
+            {
+                clients.known.borrow_mut().observe_end(partition_id, metadata.epoch, min, latest);
+            }
         }
         // A stale leader may not have records that its successor has already served.
         ErrorCode::OffsetOutOfRange if matches!(partition_id.0, Topic::Short | Topic::Risky) || offset > min => {
@@ -458,7 +466,18 @@ pub(super) async fn list_offset(
     timestamp: i64,
     isolation_level: i8,
 ) -> Result<i64, ConnectionLost> {
-    let partitions = vec![ListOffsetsPartition { partition_index: partition_id.1, timestamp, ..Default::default() }];
+    list_offset_in(router, partition_id, -1, timestamp, isolation_level).await
+}
+
+/// Like [`list_offset`], but fails unless the leader is in `current_leader_epoch`.
+async fn list_offset_in(
+    router: &mut Router,
+    partition_id: TopicPartition,
+    current_leader_epoch: i32,
+    timestamp: i64,
+    isolation_level: i8,
+) -> Result<i64, ConnectionLost> {
+    let partitions = vec![ListOffsetsPartition { partition_index: partition_id.1, current_leader_epoch, timestamp }];
     let request = ListOffsetsRequest {
         replica_id: -1,
         isolation_level,
@@ -663,6 +682,8 @@ pub(super) async fn read_all(
         reassign(router, partition_id, Some(replicas)).await?;
         return elect_preferred(router).await.and(Err(ConnectionLost));
     }
+    // The high watermark of a fetch is final only once the leader reports a latest offset.
+    list_offset(router, partition_id, -1, 0).await?;
     let start = log_start_offset(router, partition_id).await?;
     let (mut found, mut offset, mut empty_responses) = (Vec::new(), start, 0);
     loop {

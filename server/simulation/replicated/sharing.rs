@@ -8,6 +8,7 @@
 mod lag;
 mod leader_hints;
 mod locks;
+mod outage;
 pub(crate) mod single_node;
 
 use std::collections::BTreeMap;

@@ -7,6 +7,9 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use testkit::{CreateTopics, Fetch, Produce};
 use wire::protocol::ErrorCode;
+use wire::protocol::messages::list_offsets::{
+    ListOffsetsPartition, ListOffsetsRequest, ListOffsetsResponse, ListOffsetsTopic,
+};
 use wire::protocol::messages::{CreateTopicsResponse, FetchResponse, ProduceRequest, ProduceResponse};
 use wire::protocol::{Decoder, Message, Request, ResponseHeader, next_frame, request_frame};
 use wire::record::{BatchBuilder, Scratch, batches};
@@ -19,6 +22,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const TOPIC: &str = "t";
 const PRODUCE: i16 = 12;
 const FETCH: i16 = 12;
+const LIST_OFFSETS: i16 = 8;
 const MAX_RESPONSE_BYTES: usize = 128 << 20;
 
 /// A connection to a broker.
@@ -125,20 +129,26 @@ impl Client {
 
     /// The values of all records, in order from offset 0.
     pub(crate) fn consume(&mut self) -> io::Result<Vec<Vec<u8>>> {
+        let partitions =
+            vec![ListOffsetsPartition { partition_index: self.partition, timestamp: -1, ..Default::default() }];
+        let topics = vec![ListOffsetsTopic { name: TOPIC.into(), partitions }];
+        let latest = ListOffsetsRequest { replica_id: -1, topics, ..Default::default() };
+        let error_code = self.request(&latest, LIST_OFFSETS, |response: ListOffsetsResponse<'_>| {
+            response.topics[0].partitions[0].error_code
+        })?;
+        if error_code == ErrorCode::OffsetNotAvailable.code() {
+            return Err(io::Error::other("the new leader does not know the high watermark yet"));
+        }
         let mut values = Vec::new();
         loop {
             let request = Fetch::topic(TOPIC).partition(self.partition, values.len() as i64).max_bytes(8 << 20).build();
             let before = values.len();
             self.request(&request, FETCH, |response: FetchResponse<'_>| {
                 let partition = &response.responses[0].partitions[0];
-                if partition.error_code == ErrorCode::OffsetNotAvailable.code() {
-                    return Err(io::Error::other("the new leader does not know the high watermark yet"));
-                }
                 assert_eq!((response.error_code, partition.error_code), (0, 0));
                 let records = partition.records.as_ref().expect("records");
                 read_values(&records.slices().flatten().copied().collect::<Vec<u8>>(), &mut values);
-                Ok(())
-            })??;
+            })?;
             if values.len() == before {
                 return Ok(values);
             }

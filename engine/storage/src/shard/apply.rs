@@ -238,6 +238,9 @@ impl Shard {
         assignment: DirAssignment,
     ) {
         let id = log.id;
+        if self.replication.is_some() {
+            log.enable_replication(&self.store.dirty_logs.unsaved_watermarks);
+        }
         log.count_undrained_in(self.store.tails.undrained_total());
         log.count_memory_in(self.store.lag_memory.empty_loan(), &self.store.producers, self.context.io.wall_clock_ms());
         let mut partition = Partition::new(log, assignment, topic);

@@ -129,8 +129,8 @@ impl ShardContext {
     }
 
     /// Waits until the records that the relaxed partitions among `ids` have acknowledged so far are visible, so that a
-    /// request which follows a write sees that write. Returns the partitions for which that has failed, because their
-    /// ISR is below its minimum size or their flush takes longer than [`MAX_FLUSH_WAIT`].
+    /// request which follows a write sees that write. Returns the partitions whose flush takes longer than
+    /// [`MAX_FLUSH_WAIT`]. Does not wait for a partition below its minimum ISR size, which commits nothing.
     pub(super) async fn wait_for_early_acks(&self, ids: impl Iterator<Item = PartitionId>) -> BTreeSet<PartitionId> {
         let yield_budget = YieldBudget::new(&self.io);
         let mut ends = BTreeMap::new();
@@ -149,13 +149,13 @@ impl ShardContext {
         failed
     }
 
-    /// Returns true once a partition's high watermark has reached `end`, or this broker no longer leads it.
+    /// Returns true once a partition's high watermark has reached `end`, or this broker cannot advance it.
     async fn wait_for_high_watermark(&self, id: PartitionId, end: i64, deadline: Instant) -> bool {
         loop {
             let marks = Marks::default();
             let _watch = match self.partitions.borrow().get(&id).filter(|it| it.epoch_if_leader().is_some()) {
                 Some(it) if it.committed_end() < end && it.has_enough_replicas() => it.watch(&marks, 0, false),
-                other => return other.is_none_or(|it| it.committed_end() >= end),
+                _ => return true,
             };
             if self.io.timeout_at(deadline, marks.wait(1)).await.is_none() {
                 return false;

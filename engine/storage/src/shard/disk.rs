@@ -5,6 +5,7 @@
 //! - `disk_errors` decides how to react to an I/O error, and [`hung_disks`] detects a disk that does not respond.
 //! - `disk_quota`, [`max_disk`] and `file_scan` limit the disk space that producers may fill.
 //! - `repairs` replaces corrupt bytes with those of another replica.
+//! - `watermarks` carries the high watermarks and the last stable offsets over a restart.
 
 pub(super) mod adopt;
 pub(super) mod corruption_log;
@@ -22,6 +23,7 @@ pub(super) mod repairs;
 mod segment_memory;
 pub(super) mod tails;
 mod usage;
+mod watermarks;
 
 use std::path::PathBuf;
 use std::rc::Rc;

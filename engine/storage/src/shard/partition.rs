@@ -370,8 +370,7 @@ impl Partition {
     pub(super) fn resign(&mut self) {
         if let Some(replicated) = self.replicated.as_mut().filter(|_| self.role.is_leader) {
             let log = self.log.borrow();
-            let early_end = self.role.early_acks.as_ref().map_or(0, |it| it.acknowledged_end());
-            replicated.acknowledged.on_resigned(log.committed_end(), log.durable_end_offset().max(early_end));
+            replicated.acknowledged.on_resigned(log.committed_end(), self.role.acknowledged_end(&log));
         }
         self.close(ErrorCode::NotLeaderOrFollower);
         self.role.verifications.invalidate_all();
@@ -422,10 +421,11 @@ impl Partition {
         self.replicated.as_ref().map_or(log.log_start_offset(), |it| it.replica().low_watermark(view(&log)))
     }
 
-    /// Checks that this replica may report offsets to clients, and returns `NONE` if so.
+    /// Checks that this replica may report its high watermark as the latest offset, and returns `NONE` if so.
     ///
     /// Returns `OFFSET_NOT_AVAILABLE` while a new leader's high watermark may still be below the previous leader's.
-    /// Clients must never see the high watermark decrease. See rule R17 in `engine/model/src/replication/mod.rs`.
+    /// Clients reset their positions if the latest offset decreases (replication R17). The error can last for as long
+    /// as the ISR is below its minimum size, so no read of committed records may depend on this check.
     pub(crate) fn check_offsets_available(&self) -> ErrorCode {
         let is_behind = |it: &Replicated| it.replica().visible_end(view(&self.log.borrow())).is_none();
         if self.replicated.as_deref().is_some_and(is_behind) { ErrorCode::OffsetNotAvailable } else { ErrorCode::None }
@@ -437,6 +437,9 @@ impl Partition {
     }
 
     /// Returns the high watermark: the end offset (exclusive) of the records visible to consumers.
+    ///
+    /// A replica shows no local record until it knows that the records which replaced its compacted ones are committed
+    /// (compaction K7). A consumer could otherwise miss a key altogether.
     pub(crate) fn high_watermark(&self) -> i64 {
         let log = self.log.borrow();
         if planted!(HighWatermarkIsLogEnd) {
@@ -449,7 +452,11 @@ impl Partition {
         }
         let high_watermark = log.committed_end();
         assert!(high_watermark <= log.log_end_offset(), "the high watermark must not exceed the log end offset");
-        high_watermark
+        if planted!(ServesBelowHoles) {
+            return high_watermark;
+        }
+        let is_below_holes = self.replicated.is_some() && high_watermark < log.bounds().holes;
+        if is_below_holes { log.log_start_offset() } else { high_watermark }
     }
 
     /// Returns the last stable offset if `read_committed`, otherwise the high watermark.
@@ -518,7 +525,7 @@ impl Partition {
     /// `OFFSET_OUT_OF_RANGE` if it is negative or beyond the high watermark. `NOT_LEADER_OR_FOLLOWER` if this is not
     /// the leader, or is a new leader that cannot tell yet whether the offset is committed.
     pub(crate) fn check_new_start(&self, offset: i64) -> Result<i64, ErrorCode> {
-        let is_committed = (0..=self.high_watermark()).contains(&offset);
+        let is_committed = (0..=self.committed_end()).contains(&offset);
         // A new leader accepts offsets already known to be committed. If full disks block its followers, its high
         // watermark may not advance until something is deleted.
         if !self.is_active_leader() || !is_committed && self.check_offsets_available() != ErrorCode::None {
@@ -877,7 +884,7 @@ impl Partition {
     }
 
     /// Validates a read with Kafka's checks, in Kafka's order. Returns a result that has the partition's offsets or an
-    /// error, but no records yet.
+    /// error, but no records yet. An offset between the high watermark and the log end is valid, and has no records.
     pub(crate) fn prepare_read(&self, from: &ReadFrom) -> ReadPart {
         let ReadFrom { current_leader_epoch, last_fetched_epoch, offset, allow_follower, .. } = *from;
         let high_watermark = self.high_watermark();
@@ -888,8 +895,7 @@ impl Partition {
         } else {
             ErrorCode::None
         };
-        let errors =
-            [self.check_reader(current_leader_epoch, allow_follower), self.check_offsets_available(), isolation_error];
+        let errors = [self.check_reader(current_leader_epoch, allow_follower), isolation_error];
         if let Some(error) = errors.into_iter().find(|error| *error != ErrorCode::None) {
             return ReadPart::rejected(error);
         }
@@ -933,9 +939,10 @@ impl Partition {
         if error != ErrorCode::None {
             return EpochEndResult { error, leader_epoch: -1, end_offset: -1 };
         }
-        // Use the durable end: a new leader's committed end may be below offsets that the reader has already consumed.
+        // A new leader's committed end may be below offsets that the reader has already consumed, and the promotion of
+        // a mirror must wait for every acknowledged record.
         let log = self.log.borrow();
-        let (leader_epoch, end_offset) = self.end_of_epoch(&log, leader_epoch, log.durable_end_offset());
+        let (leader_epoch, end_offset) = self.end_of_epoch(&log, leader_epoch, self.role.acknowledged_end(&log));
         EpochEndResult { error, leader_epoch, end_offset }
     }
 

@@ -86,6 +86,8 @@ async fn read_replica(
         operator::reassign(router, &target.topic, id.partition, Some(replicas)).await?;
         return load::elect_preferred(router).await.and(Err(ConnectionLost));
     }
+    // The high watermark of a fetch is final only once the leader reports a latest offset.
+    workload.list_offset(router, &target, LATEST).await?;
     let start = workload.list_offset(router, &target, EARLIEST).await?;
     workload.history.borrow_mut().observe_start(id, start, workload.now_ms());
     let local_start = workload.list_offset(router, &target, EARLIEST_LOCAL).await?;

@@ -58,6 +58,8 @@ struct Partition {
     /// The acknowledged batches outside transactions, by last offset.
     acknowledged: BTreeMap<i64, Acknowledgement>,
     evidence: Evidence,
+    /// When a leader was last seen below the minimum ISR size.
+    below_min_isr_at: Option<Instant>,
 }
 
 /// A replica of a running broker.
@@ -145,9 +147,18 @@ impl RelaxedChecker {
                 state.samples.extend(probes.into_iter().map(sample));
             }
         }
+        for Sample { probe, .. } in state.samples.iter().filter(|sample| sample.probe.is_below_min_isr) {
+            state.partitions.entry(probe.id).or_default().below_min_isr_at = Some(cluster.world.now());
+        }
         while let Some((id, leadership)) = state.next_leadership() {
             self.observe_election(&cluster, state, id, leadership);
         }
+    }
+
+    /// Returns true if a leader of the partition may have been below the minimum ISR size at some time from `since` on.
+    pub(super) fn was_below_min_isr(&self, id: PartitionId, since: Instant) -> bool {
+        let seen_at = self.state.borrow().partitions.get(&id).and_then(|it| it.below_min_isr_at);
+        seen_at.is_some_and(|seen_at| seen_at + SAMPLE_INTERVAL >= since)
     }
 
     fn observe_election(&self, cluster: &Cluster, state: &mut State, id: PartitionId, leadership: Leadership) {

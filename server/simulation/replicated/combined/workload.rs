@@ -258,12 +258,16 @@ impl Workload {
         // A deposed leader may not know its successor's records.
         let is_checked = timestamp == LATEST && self.relaxed.is_latest_leader(target.id, target.view.leader);
         let last_record = if is_checked { self.history.borrow().last_record(target.id) } else { None };
+        let sent_at = router.io.now();
         let reply = router.request(target.view.leader, request, 8).await?;
         let offset = reply.message::<ListOffsetsResponse<'_>>().topics[0].partitions[0].offset;
         require(offset >= 0)?;
         if let Some(record) = last_record {
             self.relaxed.observe();
-            self.history.borrow().observe_latest_offset(target.id, offset, record);
+            // Such a leader reports its high watermark, which may be below an acknowledged record.
+            if !self.relaxed.was_below_min_isr(target.id, sent_at) {
+                self.history.borrow().observe_latest_offset(target.id, offset, record);
+            }
         }
         Ok(offset)
     }

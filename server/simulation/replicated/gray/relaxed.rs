@@ -13,6 +13,9 @@ use wire::protocol::messages::create_topics::CreateTopicsResponse;
 use wire::protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
 use wire::protocol::messages::elect_leaders::ElectLeadersRequest;
 use wire::protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
+use wire::protocol::messages::offset_for_leader_epoch::{
+    OffsetForLeaderEpochRequest, OffsetForLeaderPartition, OffsetForLeaderTopic,
+};
 use wire::protocol::messages::update_features::{FeatureUpdateKey, UpdateFeaturesRequest};
 use wire::protocol::{ErrorCode, Request};
 use wire::record::BatchBuilder;
@@ -175,19 +178,48 @@ fn an_acknowledgement_waits_for_the_receipt_of_every_follower() {
 }
 
 #[test]
-fn the_latest_offset_is_unavailable_while_an_acknowledged_record_cannot_be_committed() {
+fn the_latest_offset_is_the_high_watermark_while_an_acknowledged_record_cannot_be_committed() {
     let mut rig = start(Policy::Usual, &[1, 2], &[("min.insync.replicas", "2")]);
     rig.freeze_disk(2);
     assert!(rig.is_acknowledged_early());
     rig.cut_power(2);
     rig.wait_for("the shrink", seconds(30), |rig| rig.state(TOPIC).isr == [1]);
     rig.run_for(ms(500));
-    let unavailable = Err(ErrorCode::OffsetNotAvailable);
-    assert_eq!([-1, -2, 0, 1].map(|timestamp| rig.offset_at(timestamp)), [unavailable, Ok(0), Ok(0), unavailable]);
+    assert_eq!([-1, -2, 0, 1].map(|timestamp| rig.offset_at(timestamp)), [Ok(1), Ok(0), Ok(0), Ok(-1)]);
     rig.start_broker(2);
     rig.wait_for_return(2, seconds(30));
     rig.run_for(ms(500));
     assert_eq!(rig.latest_offset(), Ok(2));
+}
+
+/// The promotion of a mirror waits until its copy has reached this offset.
+#[test]
+fn the_end_of_the_leader_epoch_covers_an_acknowledged_record_before_its_flush() {
+    let rig = start(Policy::Usual, &[1, 2], &[]);
+    rig.freeze_disk(1);
+    assert!(rig.is_acknowledged_early());
+    let leader_epoch = rig.state(TOPIC).leader_epoch;
+    let partitions = vec![OffsetForLeaderPartition { leader_epoch, ..Default::default() }];
+    let topics = vec![OffsetForLeaderTopic { topic: TOPIC.into(), partitions }];
+    let response = rig.call(1, OffsetForLeaderEpochRequest { replica_id: -1, topics }, 4);
+    assert_eq!(response.topics[0].partitions[0].end_offset, 2);
+}
+
+#[test]
+fn only_a_crash_of_the_single_replica_is_logged_as_a_possible_loss() {
+    let log = CapturedLog::start();
+    let mut rig = start(Policy::Usual, &[2], &[]);
+    let restart = |rig: &mut Rig| {
+        rig.start_broker(2);
+        rig.wait_for("an election", seconds(30), |rig| rig.leader() == 2);
+        rig.run_for(seconds(1));
+    };
+    rig.stop(2);
+    restart(&mut rig);
+    log.assert_lines(0, &["may be lost"]);
+    rig.cut_power(2);
+    restart(&mut rig);
+    log.assert_lines(1, &["possible loss", "partition=relaxed-0", "offset=1"]);
 }
 
 pub(crate) fn stall_one_follower() {

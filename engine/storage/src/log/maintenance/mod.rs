@@ -6,6 +6,7 @@
 //! - [`relocation`] moves a log to another log directory.
 //! - `truncation` removes the end of a follower's log.
 //! - `missed_markers` completes the producer state of a compacted log after a restart or a truncation.
+//! - `stable_offset` recomputes the last stable offset after a restart.
 //!
 //! Each module works on one log at a time. The shard decides when the work runs.
 
@@ -18,4 +19,5 @@ pub(crate) mod repair;
 pub(crate) mod retention;
 pub(crate) mod scan;
 pub(crate) mod scrub;
+pub(crate) mod stable_offset;
 pub(crate) mod truncation;

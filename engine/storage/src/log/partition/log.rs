@@ -13,6 +13,7 @@
 //! This module makes no leadership decisions and does no I/O: [`super::drain`] writes the segments and
 //! [`super::reader`] reads them.
 
+mod commit;
 mod compaction;
 mod startup;
 mod truncate;
@@ -25,6 +26,8 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use bytes::Bytes;
+pub(crate) use commit::UnsavedWatermarks;
+use commit::UntrackedMarkers;
 use engine_coordinator::fetching::watch::WatchList;
 use engine_replication::offsets::StoredWatermark;
 use engine_replication::offsets::compaction_bounds::Bounds;
@@ -79,12 +82,9 @@ pub struct Log {
     /// The end of the committed records (the high watermark), as the next checkpoint will save it. After a restart, it
     /// holds the last saved value until replication updates it.
     committed: StoredWatermark,
-    /// The offset below which this log does not track which transaction markers are still above the high watermark.
-    /// Tracking restarts at the log end offset after each recovery or truncation.
-    ///
-    /// The last stable offset depends on those markers, so it cannot be computed until the high watermark reaches this
-    /// offset.
-    untracked_markers_end: i64,
+    /// `None` for an unreplicated log.
+    unsaved_watermarks: Option<UnsavedWatermarks>,
+    untracked_markers: UntrackedMarkers,
     /// The batches that are not flushed yet, so that a leader can send them to followers without
     /// waiting for the flush. `None` unless the log has followers.
     pub(super) unflushed: Option<Tail>,
@@ -157,11 +157,13 @@ pub(crate) enum DirtyList {
     Aging,
     /// The logs that wait for a paced drain.
     DrainDue,
+    /// The logs in the [`UnsavedWatermarks`].
+    Watermark,
 }
 
 /// One flag for each [`DirtyList`], which is set while the log is in that list.
 #[derive(Default)]
-pub(crate) struct ListMembership([bool; 5]);
+pub(crate) struct ListMembership([bool; 6]);
 
 impl ListMembership {
     pub(crate) fn contains(&self, list: DirtyList) -> bool {
@@ -211,6 +213,7 @@ impl Log {
             append_times.markers_end = end;
         }
         Log {
+            untracked_markers: UntrackedMarkers::below(append_times.markers_end.min(end)),
             append_times: AppendTimeIndex::new(append_times),
             id: record.id,
             name: format!("{topic}-{}", record.id.partition).into(),
@@ -223,7 +226,7 @@ impl Log {
             durable_end_offset: end,
             high_watermark: i64::MAX,
             committed: record.committed,
-            untracked_markers_end: end,
+            unsaved_watermarks: None,
             unflushed: None,
             drained_end_offset: record.drained_end_offset,
             tail: Tail::default(),
@@ -285,65 +288,6 @@ impl Log {
     /// Returns one past the last offset on stable storage.
     pub(crate) fn durable_end_offset(&self) -> i64 {
         self.durable_end_offset
-    }
-
-    /// Returns one past the last committed offset: the high watermark, capped at the end of the records that are
-    /// durable on this broker.
-    pub(crate) fn committed_end(&self) -> i64 {
-        self.durable_end_offset.min(self.high_watermark.max(self.log_start_offset))
-    }
-
-    /// Sets the high watermark, below which replication has committed all records.
-    pub(crate) fn set_committed(&mut self, committed: StoredWatermark) {
-        self.committed = committed;
-        if std::mem::replace(&mut self.high_watermark, committed.high_watermark) == i64::MAX {
-            // Until now the log treated all recovered records as committed, so their markers were not tracked.
-            self.untracked_markers_end = self.log_end_offset;
-        }
-        compaction::end_decided_transactions(self, self.committed_end());
-        self.prune_ended_transactions();
-    }
-
-    /// Returns the high watermark to store on disk, from which this replica resumes after a restart.
-    ///
-    /// Returns `StoredWatermark::NONE` if the log has lost data, because such a log will be truncated regardless of its
-    /// high watermark.
-    pub(crate) fn stored_watermark(&self) -> StoredWatermark {
-        if self.suspended || !self.corrupt_ranges.0.is_empty() { StoredWatermark::NONE } else { self.committed }
-    }
-
-    fn prune_ended_transactions(&mut self) {
-        while self.ending.front().is_some_and(|ended| ended.marker_offset < self.committed_end()) {
-            self.ending.pop_front();
-        }
-    }
-
-    /// Returns the last stable offset: the end of the committed records, capped by the first offset of any open
-    /// transaction. A transaction is open until its marker is committed. If its first records have been deleted, the
-    /// last stable offset is the log start offset.
-    pub(crate) fn last_stable_offset(&self) -> i64 {
-        let committed_end = self.committed_end();
-        let Bounds { mut holes, mut decided, .. } = self.bounds;
-        if planted!(CleansBelowHoles) {
-            holes = 0;
-        }
-        if planted!(TransactionsStayOpen) {
-            decided = 0;
-        }
-        if committed_end < self.untracked_markers_end.max(holes) {
-            return self.log_start_offset;
-        }
-        let ending = self.ending.iter().map(|ended| ended.first_offset);
-        // Compaction K9: a transaction that began below `decided` is not open. This replica may have missed a commit
-        // marker that the leader compacted away, and the producer's next transaction then seems to begin there too.
-        let open = self.producers.first_open_offset_beyond(decided).into_iter().chain(ending).min();
-        if planted!(StableOffsetAheadOfOpenTransaction) {
-            return committed_end;
-        }
-        match open {
-            Some(offset) => committed_end.min(offset.max(decided).max(self.log_start_offset).max(self.remote().start)),
-            None => committed_end,
-        }
     }
 
     /// Returns the producer state as of the log end offset.
@@ -806,7 +750,7 @@ impl Log {
                     self.segments.active.as_ref().is_some_and(|active| active.pending_ranges() > 0);
                 !self.deleted && (self.is_dirty() || self.needs_housekeeping() || has_pending_ranges)
             }
-            DirtyList::Sample | DirtyList::Aging | DirtyList::DrainDue => false,
+            DirtyList::Sample | DirtyList::Aging | DirtyList::DrainDue | DirtyList::Watermark => false,
         };
         self.lists.0[list as usize] = has_work;
         has_work

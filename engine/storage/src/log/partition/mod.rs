@@ -33,4 +33,4 @@ pub(crate) mod undrained;
 
 pub use log::Log;
 pub(super) use log::RetainedPrefix;
-pub(crate) use log::{DirtyList, SharedLog};
+pub(crate) use log::{DirtyList, SharedLog, UnsavedWatermarks};

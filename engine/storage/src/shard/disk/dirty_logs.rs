@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 use engine_runtime::memory::MemoryBudget;
 
 use super::segment_memory::SegmentMemory;
-use crate::log::partition::{DirtyList, SharedLog};
+use crate::log::partition::{DirtyList, SharedLog, UnsavedWatermarks};
 use crate::log::{Log, PartitionId};
 
 /// The logs of a shard with pending background work: records to write to segments, old files to delete, or changes to
@@ -27,6 +27,7 @@ pub(crate) struct DirtyLogs {
     changed: RefCell<Vec<SharedLog>>,
     /// The logs that have changed since they were last sampled for the metrics, longest waiting first.
     unsampled: RefCell<VecDeque<PartitionId>>,
+    pub(crate) unsaved_watermarks: UnsavedWatermarks,
     /// The disk space in bytes of the segments of all logs on this shard, as last updated by a background task.
     bytes: Cell<u64>,
     /// For each compacted log that has records, the size in bytes of its largest possible compaction output.
@@ -41,6 +42,7 @@ impl DirtyLogs {
             busy: RefCell::default(),
             changed: RefCell::default(),
             unsampled: RefCell::default(),
+            unsaved_watermarks: UnsavedWatermarks::default(),
             bytes: Cell::default(),
             compaction_bytes: RefCell::default(),
             segment_memory: SegmentMemory::new(memory),

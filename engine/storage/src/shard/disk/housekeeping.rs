@@ -20,12 +20,12 @@ use engine_runtime::limits::{
 };
 use futures_lite::future::or;
 
-use super::LogStore;
 use super::dirty_logs::DirtyLogs;
 use super::disk_errors::{DiskHealth, RETRY_DELAY};
 use super::drainer::Drainer;
 use super::journal_bypass::JournalBypass;
 use super::removal::Removal;
+use super::{LogStore, watermarks};
 use crate::log::maintenance::prune;
 use crate::log::maintenance::retention;
 use crate::log::partition::activity::Activity;
@@ -40,6 +40,9 @@ use crate::shard::context::{ShardContext, logs};
 const REMOVAL_TIME_SLICE: Duration = Duration::from_millis(50);
 /// How long a change that the journal does not record, and that no response waits for, may wait for a checkpoint.
 const CHECKPOINT_DELAY: Duration = Duration::from_secs(2);
+/// Each changed high watermark postpones the saving of later changes by this time, which limits their share of the
+/// checkpoints to a thousand logs per second.
+const DELAY_PER_WATERMARK: Duration = Duration::from_millis(1);
 
 /// Writes records from the journal to their segments, writes checkpoints, and releases the files that a checkpoint
 /// makes obsolete.
@@ -157,6 +160,11 @@ impl Housekeeper {
     /// The housekeeping task. Runs a round twice a second and after every journal file, until the shard fails or stops.
     pub(in crate::shard) async fn run_housekeeping(self: &Rc<Self>) {
         self.drainer.start();
+        if self.context.is_clustered {
+            let restore = watermarks::restore_stable_offsets(self.context.clone(), self.store.clone());
+            self.context.io.spawn(Class::Background, restore);
+        }
+        let mut next_watermarks = self.context.io.now();
         let (mut next_expiration, mut next_trim, mut next_file_check) =
             (self.context.io.now(), self.context.io.now(), self.context.io.now());
         loop {
@@ -172,6 +180,9 @@ impl Housekeeper {
             self.is_busy.set(true);
             if self.context.io.now() >= next_expiration {
                 next_expiration = self.context.io.now() + self.expire_producers();
+            }
+            if self.context.io.now() >= next_watermarks {
+                next_watermarks = self.context.io.now() + self.save_watermarks_soon().await;
             }
             let is_short_of_space = self.health.adjust_reserve().await;
             // Do not drain unless the startup reserve is secured, or the drain could use the disk space that the next
@@ -273,7 +284,20 @@ impl Housekeeper {
     pub(in crate::shard) fn checkpoint_soon(&self, log: &SharedLog) {
         log.borrow_mut().mark_changed();
         self.store.dirty_logs.mark_dirty(log, &mut log.borrow_mut());
+        self.schedule_checkpoint();
+    }
+
+    fn schedule_checkpoint(&self) {
         self.due_at.set(self.due_at.get().or_else(|| Some(self.context.io.now() + CHECKPOINT_DELAY)));
+    }
+
+    /// Has the changed high watermarks saved by a checkpoint within a few seconds. Returns the delay until the next call.
+    async fn save_watermarks_soon(&self) -> Duration {
+        let count = watermarks::mark_unsaved(&self.context, &self.store).await;
+        if count > 0 {
+            self.schedule_checkpoint();
+        }
+        DELAY_PER_WATERMARK * count as u32
     }
 
     /// Requests a checkpoint and waits until one that includes the log's current state is durable. The log's obsolete
@@ -781,6 +805,7 @@ impl Housekeeper {
         };
         let open = logs(&self.context.partitions.borrow()).into_iter().filter(|log| log.borrow().has_open_segment());
         self.for_each_log(open.collect(), self.store.descriptors.flushes, close).await?;
+        watermarks::mark_unsaved(&self.context, &self.store).await;
         self.write_checkpoint(self.context.journal.current_file_sequence() + 1).await
     }
 

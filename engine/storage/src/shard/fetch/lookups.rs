@@ -34,8 +34,8 @@ const MAX_REMOTE_SEARCHES: usize = 64;
 impl Fetcher {
     /// Looks up an offset in each of `parts`. `timeout` replaces `remote.list.offsets.request.timeout.ms`.
     ///
-    /// The results cover the records that a relaxed topic has acknowledged before. If those cannot be committed soon,
-    /// the error is `OFFSET_NOT_AVAILABLE`.
+    /// The results cover the records that a relaxed topic has acknowledged before. If their flush is late, the error
+    /// is `OFFSET_NOT_AVAILABLE`. Below the minimum ISR size, the results cover only the committed records.
     pub async fn list_offsets(&self, parts: &[ListOffset], timeout: Option<Duration>) -> Vec<ListedOffset> {
         let io = &self.context.io;
         let needs_end = |part: &&ListOffset| part.timestamp >= -1 || part.timestamp == MAX_TIMESTAMP;
@@ -122,15 +122,15 @@ impl Fetcher {
     /// Makes one attempt. The error is `REQUEST_TIMED_OUT` if the remote store has failed.
     async fn try_list_offset(&self, part: &ListOffset) -> ListedOffset {
         let unknown = ListedOffset::unknown;
-        let (log, end) = {
+        let (log, end, availability) = {
             let partitions = self.context.partitions.borrow();
             let Some(partition) = partitions.get(&part.id) else { return unknown(ErrorCode::NotLeaderOrFollower) };
             let isolation_error =
                 if partition.can_report_end() { ErrorCode::None } else { ErrorCode::NotLeaderOrFollower };
-            let availability =
-                if matches!(part.timestamp, -2 | -4) { ErrorCode::None } else { partition.check_offsets_available() };
+            let availability = partition.check_offsets_available();
+            let end_error = if matches!(part.timestamp, -1 | MAX_TIMESTAMP) { availability } else { ErrorCode::None };
             let errors =
-                [partition.check_reader(part.current_leader_epoch, part.allow_follower), isolation_error, availability];
+                [partition.check_reader(part.current_leader_epoch, part.allow_follower), isolation_error, end_error];
             if let Some(error) = errors.into_iter().find(|error| *error != ErrorCode::None) {
                 return unknown(error);
             }
@@ -138,7 +138,7 @@ impl Fetcher {
                 return named;
             }
             let end = partition.visible_end(part.read_committed);
-            (partition.log.clone(), end)
+            (partition.log.clone(), end, availability)
         };
         let found = match Box::pin(self.find_by_time(&log, part.timestamp, end)).await {
             Ok(found) => found,
@@ -149,7 +149,8 @@ impl Fetcher {
             Ok(Some(TimedOffset { timestamp, offset, leader_epoch })) => {
                 ListedOffset { error: ErrorCode::None, timestamp, offset, leader_epoch }
             }
-            Ok(None) => unknown(ErrorCode::None),
+            // A new leader may have a committed record above its high watermark.
+            Ok(None) => unknown(availability),
             Err(error) => {
                 tracing::error!(
                     partition = %self.context.partition_name(part.id),

@@ -4,6 +4,7 @@ use super::early_acks::EarlyAcks;
 use super::rejected_batches::Rejections;
 use super::verification::Verifications;
 use super::waiters::CommitWaiters;
+use crate::log::Log;
 use crate::log::producers::cache::ProducerMemory;
 
 /// A partition leader's state other than the log.
@@ -41,5 +42,10 @@ impl LeaderState {
             verifications: Verifications::new(memory.clone()),
             rejections: Rejections::new(memory),
         }
+    }
+
+    /// Returns the offset below which this leader may have acknowledged records, with any `acks`.
+    pub(super) fn acknowledged_end(&self, log: &Log) -> i64 {
+        log.durable_end_offset().max(self.early_acks.as_ref().map_or(0, |it| it.acknowledged_end()))
     }
 }

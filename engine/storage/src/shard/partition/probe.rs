@@ -18,6 +18,8 @@ pub struct ReplicaProbe {
     pub last_epoch: i32,
     /// The leader epoch and the log end offset with which this process last began to lead, even if it has resigned.
     pub election: Option<(i32, i64)>,
+    /// True for a leader whose ISR is too small to commit.
+    pub is_below_min_isr: bool,
 }
 
 impl Partition {
@@ -30,6 +32,7 @@ impl Partition {
             committed_end: log.committed_end(),
             last_epoch: log.leader_epochs().epoch_of(log.log_end_offset() - 1).unwrap_or(-1),
             election: (self.role.first_epoch >= 0).then_some((self.role.first_epoch, self.role.first_offset)),
+            is_below_min_isr: self.role.is_leader && !self.has_enough_replicas(),
         }
     }
 }

@@ -150,11 +150,14 @@ impl LagReader {
         }
     }
 
-    /// Returns the log and the leader epoch of a partition whose high watermark this broker may report.
+    /// Returns the log and the leader epoch of a partition whose high watermark this broker may report. Below the
+    /// minimum ISR size, a new leader reports the lag up to the end of the records that it can serve.
     fn led_log(&self, id: PartitionId) -> Result<(SharedLog, i32), ErrorCode> {
         let partitions = self.context.partitions.borrow();
         let partition = partitions.get(&id).filter(|it| it.can_report_end()).ok_or(ErrorCode::NotLeaderOrFollower)?;
-        let errors = [partition.check_reader(-1, false), partition.check_offsets_available()];
+        let is_committing = partition.has_enough_replicas();
+        let availability = if is_committing { partition.check_offsets_available() } else { ErrorCode::None };
+        let errors = [partition.check_reader(-1, false), availability];
         errors.into_iter().find(|error| error.is_error()).map_or(Ok(()), Err)?;
         Ok((partition.log.clone(), partition.epoch_if_leader().ok_or(ErrorCode::NotLeaderOrFollower)?))
     }

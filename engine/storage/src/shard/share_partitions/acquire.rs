@@ -188,13 +188,7 @@ impl Shares {
         group: &str,
         rules: &SharePartitionConfig,
     ) -> Result<Option<(u64, i64)>, ErrorCode> {
-        if self
-            .context
-            .partitions
-            .borrow()
-            .get(&id)
-            .is_none_or(|it| !it.is_active_leader() || it.check_offsets_available() != ErrorCode::None)
-        {
+        if self.context.partitions.borrow().get(&id).is_none_or(|it| !it.is_active_leader()) {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
         let now = self.context.io.now();

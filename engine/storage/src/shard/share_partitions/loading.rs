@@ -116,7 +116,13 @@ impl Shares {
         let list = async |timestamp| {
             let part =
                 ListOffset { id, current_leader_epoch: -1, timestamp, read_committed: false, allow_follower: false };
-            let listed = self.fetcher.list_offset(&part).await;
+            let until = self.context.io.now() + SHARE_COORDINATOR_TIMEOUT;
+            let mut listed = self.fetcher.list_offset(&part).await;
+            // This error can last for a whole outage, and members repeat a failed fetch at once.
+            while listed.error == ErrorCode::OffsetNotAvailable && self.context.io.now() < until {
+                self.context.io.sleep(SHARE_COORDINATOR_RETRY).await;
+                listed = self.fetcher.list_offset(&part).await;
+            }
             if listed.error.is_error() { Err(listed.error) } else { Ok(listed.offset) }
         };
         match ShareOffsetReset::of(&self.context.image(), group) {

@@ -155,6 +155,9 @@ impl Log {
         self.corrupt_ranges.truncate(end);
         self.aborted.clear();
         let (drained_end, mut undrained) = (self.drained_end_offset, 0);
+        // The replay tracks the remaining markers beyond the segments again.
+        self.ending.retain(|ended| ended.marker_offset < drained_end);
+        self.untracked_markers.end = self.untracked_markers.end.min(drained_end);
         let chunks: Vec<Chunk> = self.tail.from(drained_end).cloned().collect();
         for batch in chunks.iter().flat_map(|chunk| batches(&chunk.bytes)) {
             let batch = batch.expect("a journal entry holds whole batches");
@@ -170,8 +173,7 @@ impl Log {
         if self.corrupt_ranges.at(end - 1).is_some() && end > drained_end {
             self.record_lost_batches(end);
         }
-        self.ending.clear();
-        self.untracked_markers_end = end;
+        self.prune_ended_transactions();
         self.undrained.sub(self.undrained.bytes());
         self.undrained.add(undrained);
         self.bypass.on_state_changed();

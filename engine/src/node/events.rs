@@ -44,6 +44,8 @@ macro_rules! event {
 pub(super) struct EventLog {
     io: Io,
     node_id: i32,
+    /// True if the previous run of this broker has flushed every record.
+    has_stopped_cleanly: bool,
     /// The changes since the last summary.
     partitions: RefCell<PartitionChanges>,
     /// The slow and degraded brokers that have been logged.
@@ -108,8 +110,14 @@ struct TopicChanges {
 }
 
 impl EventLog {
-    pub(super) fn new(io: &Io, node_id: i32) -> EventLog {
-        EventLog { io: io.clone(), node_id, partitions: RefCell::default(), slow_nodes: RefCell::default() }
+    pub(super) fn new(io: &Io, node_id: i32, has_stopped_cleanly: bool) -> EventLog {
+        EventLog {
+            io: io.clone(),
+            node_id,
+            has_stopped_cleanly,
+            partitions: RefCell::default(),
+            slow_nodes: RefCell::default(),
+        }
     }
 
     /// Logs or counts the changes from `before` to `after`, which `delta` lists. Returns the number of unclean
@@ -157,7 +165,11 @@ impl EventLog {
                 let name = format_args!("{}-{index}", new.name);
                 topics.add_partition(&new.name, name, old, state);
                 partitions.add(&new.name, name, old, state, image);
-                if let Some(offset) = old.mark(state.leader) {
+                // Only the broker of a single replica can tell whether its restart may have lost records.
+                let has_crashed = state.leader == self.node_id && !self.has_stopped_cleanly;
+                if let Some(offset) = old.mark(state.leader)
+                    && (old.replicas.len() > 1 || has_crashed)
+                {
                     // The metadata records an election by mark as clean, even if it has not waited for a replica.
                     match old.electable().any(|replica| image.is_fenced(replica)) {
                         true => {

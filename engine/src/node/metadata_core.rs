@@ -89,8 +89,8 @@ impl Core {
     /// Relays between `member`, this node's participant in the controller quorum, and the threads that own partitions.
     /// Publishes new metadata images to those threads, and forwards their controller requests to `member`. Never
     /// returns.
-    pub(super) async fn serve_member(&self, member: Rc<Member>, data_dir: PathBuf) {
-        let events = EventLog::new(self.io(), self.config().node_id);
+    pub(super) async fn serve_member(&self, member: Rc<Member>, data_dir: PathBuf, has_stopped_cleanly: bool) {
+        let events = EventLog::new(self.io(), self.config().node_id, has_stopped_cleanly);
         let cluster = async {
             match self.config().cluster {
                 Some(_) => self.serve_cluster(&member, &data_dir, &events).await,

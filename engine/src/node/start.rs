@@ -42,6 +42,8 @@ struct Started {
     data_dir: PathBuf,
     /// The first image that clients see.
     image: Arc<MetadataImage>,
+    /// True if the previous run of this broker has flushed every record.
+    has_stopped_cleanly: bool,
 }
 
 /// The part of startup that runs on the core that handles cluster metadata. That core coordinates the others.
@@ -52,11 +54,13 @@ impl Core {
         for core in 0..self.config().metadata_core() {
             self.send(core, Message::Ready(ready.clone()));
         }
-        let Started { member, data_dir, image } = result?;
+        let Started { member, data_dir, image, has_stopped_cleanly } = result?;
         self.io().stats().replication.finalized_version.set(features::version(&image).level().into());
         *self.0.published.borrow_mut() = image.into();
         let core = self.clone();
-        self.0.io.spawn(Class::Foreground, async move { core.serve_member(member, data_dir).await });
+        self.0
+            .io
+            .spawn(Class::Foreground, async move { core.serve_member(member, data_dir, has_stopped_cleanly).await });
         Ok(())
     }
 
@@ -126,7 +130,7 @@ impl Core {
         let (member, _) = self.join(data_dir, cluster_id).await?;
         self.unless_expelled(member.caught_up()).await?;
         let image = member.start_publishing();
-        Ok(Started { member, data_dir: data_dir.to_owned(), image })
+        Ok(Started { member, data_dir: data_dir.to_owned(), image, has_stopped_cleanly: false })
     }
 
     async fn start_broker(&self) -> Result<Started, StartError> {
@@ -173,6 +177,7 @@ impl Core {
         }
         let started = io.now();
         let mut recovered = self.recover(&sources).await?;
+        let has_stopped_cleanly = recovered.has_stopped_cleanly;
         tracing::info!(
             bytes_read = recovered.bytes_read,
             partitions = recovered.logs.len(),
@@ -234,7 +239,7 @@ impl Core {
             .map_err(StartError::io("cannot record the location of the journals"))?;
         early.into_iter().for_each(|message| self.receive(message));
         self.hold_locks(lock_files);
-        Ok(Started { member, data_dir: data_dir.to_owned(), image })
+        Ok(Started { member, data_dir: data_dir.to_owned(), image, has_stopped_cleanly })
     }
 
     /// Recovers the partitions' state from all journals (write-ahead logs) at startup. Journal `n` is read by shard

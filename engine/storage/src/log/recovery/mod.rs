@@ -144,6 +144,8 @@ pub struct Recovered {
     /// The last wall-clock time considered correct before the restart, in seconds since the Unix epoch; 0 if unknown.
     /// Used to detect a wrong system clock at startup.
     pub clock_s: u32,
+    /// True if every journal ends with the checkpoint of a clean shutdown.
+    pub has_stopped_cleanly: bool,
 }
 
 impl Recovered {
@@ -324,7 +326,9 @@ pub fn combine(mut scans: Vec<JournalScan>) -> Recovered {
         let key = |scan: &JournalScan| (scan.journal.number, scan.journal.dir.clone());
         key(one).cmp(&key(other))
     });
-    let mut recovered = Recovered::default();
+    let has_ended = |scan: &JournalScan| scan.journal.has_checkpoint && scan.contents.iter().all(|it| it.start.is_end);
+    let has_stopped_cleanly = !scans.is_empty() && scans.iter().all(has_ended);
+    let mut recovered = Recovered { has_stopped_cleanly, ..Recovered::default() };
     let mut found: BTreeMap<PartitionId, Vec<RecoveredEntry>> = BTreeMap::new();
     let mut gaps: BTreeMap<PartitionId, Vec<Gap>> = BTreeMap::new();
     let mut records: BTreeMap<PartitionId, LogCheckpoint> = BTreeMap::new();

@@ -20,7 +20,7 @@ use engine_metadata::metadata::image::LocalImage;
 use engine_metadata::metadata::partitions::PartitionState;
 use engine_runtime::io::local::{self, Notify};
 use engine_runtime::io::mailbox::Mailbox;
-use engine_runtime::io::{Class, DetachedStream, Io, Stream};
+use engine_runtime::io::{Class, DetachedStream, Instant, Io, Stream};
 use engine_runtime::link::connection::ShardPeer;
 use engine_runtime::link::frame::Sender;
 use engine_runtime::memory::{self, Allowance, CachePool, MemoryBudget};
@@ -184,6 +184,10 @@ pub(crate) struct CoreState {
     pub(super) config: Arc<NodeConfig>,
     /// The latest metadata image that every core has applied.
     pub(super) published: PublishedImage,
+    /// The offset of the latest image that changes existing topics, and the time at which the shards began to apply it.
+    pub(super) announced_image: Cell<(i64, Instant)>,
+    /// Notified when `published` changes. Not used on the metadata core.
+    pub(super) image_notify: Notify,
     pub(super) image_observer: OnceCell<ImageObserver>,
     /// `None` on a network core and on the metadata core.
     pub(super) shard: RefCell<Option<Rc<Shard>>>,

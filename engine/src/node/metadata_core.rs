@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use engine_control::controller::sessions::SessionTiming;
 use engine_control::quorum::METADATA_DIRECTORY;
@@ -19,6 +20,10 @@ use wire::protocol::Uuid;
 use super::core::{Core, Message};
 use super::events::EventLog;
 use super::{ChosenClusterId, NodeConfig, StartError, meta_properties};
+
+/// The longest time for which an image that the shards are applying holds up Metadata requests. A hung disk can keep a
+/// shard from finishing.
+const MAX_PUBLICATION_WAIT: Duration = Duration::from_secs(3);
 
 impl NodeConfig {
     fn member_config(
@@ -124,9 +129,17 @@ impl Core {
     }
 
     /// Applies a metadata image on every shard, and only then makes it visible to clients.
+    ///
+    /// A shard fails the requests of a deleted or moved partition as soon as it applies the image. Such an image is
+    /// therefore announced first, for [`Core::wait_for_announced_image`].
     async fn publish(&self, (image, delta): NewImage) {
         let (old, new) = (self.image().offset, image.offset);
         assert!(new >= old, "the published metadata offset decreased from {old} to {new}");
+        let mut announcements = Vec::new();
+        if delta.topics.iter().any(|id| self.image().topics.contains_key(id)) {
+            let announce = async move |core: Core| core.0.announced_image.set((new, core.io().now()));
+            announcements.extend((0..self.config().metadata_core()).map(|to| self.call(to, announce)));
+        }
         let apply = |shard| self.request(shard, Request::Apply(image.clone(), delta.clone()));
         for applied in Vec::from_iter((0..self.shards()).map(apply)) {
             applied.await;
@@ -136,8 +149,8 @@ impl Core {
             let image = image.clone();
             self.call(to, async move |core: Core| core.show(image))
         };
-        for shown in Vec::from_iter((0..self.config().metadata_core()).map(show)) {
-            shown.await;
+        for call in Vec::from_iter((0..self.config().metadata_core()).map(show)).into_iter().chain(announcements) {
+            call.await;
         }
         self.io().stats().replication.finalized_version.set(features::version(&image).level().into());
     }
@@ -148,5 +161,16 @@ impl Core {
         assert!(is_applied, "a metadata image must be applied before it is published");
         self.0.image_observer.get().inspect(|observe| observe(&image));
         *self.0.published.borrow_mut() = image.into();
+        self.0.image_notify.notify();
+    }
+
+    /// Waits until this core's metadata explains the errors that the shards have returned so far.
+    ///
+    /// A client asks for metadata after such an error. If it still found a deleted topic, it could keep its position
+    /// for a new topic of the same name.
+    pub async fn wait_for_announced_image(&self) {
+        let (offset, announced_at) = self.0.announced_image.get();
+        let shown = self.0.image_notify.wait_until(|| (self.image().offset >= offset).then_some(()));
+        self.io().timeout_at(announced_at + MAX_PUBLICATION_WAIT, shown).await;
     }
 }

@@ -330,6 +330,8 @@ async fn start_core(io: Io, mailbox: Mailbox<Message>, config: Arc<NodeConfig>) 
         exchange,
         config: config.clone(),
         published,
+        announced_image: Cell::default(),
+        image_notify: Notify::default(),
         image_observer: Default::default(),
         fetch_sessions: Default::default(),
         transaction_ends: Default::default(),

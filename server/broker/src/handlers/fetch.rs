@@ -87,6 +87,10 @@ pub async fn reply(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     if broker.io().is_simulated() {
         Box::pin(full_scan::check_offsets(broker, &in_flight.image, &in_flight.fetch.partitions)).await;
     }
+    // The error's leader hint must not come from older metadata, or the client takes the hint instead of a refresh.
+    if in_flight.parts.iter().any(|part| part.id.is_ok() && part.result.error != ErrorCode::None) {
+        broker.core.wait_for_announced_image().await;
+    }
     in_flight.drop_revoked().await;
     in_flight.trim_to_max_bytes();
     let (throttle, may_send) = charge_quota(context, in_flight.bytes());

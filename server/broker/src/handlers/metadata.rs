@@ -54,6 +54,7 @@ const REPLICA_BYTES: usize = 32;
 /// If the request is malformed, or this broker knows that its metadata is stale.
 pub async fn metadata(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let request: MetadataRequest<'_> = context.decode()?;
+    broker.core.wait_for_announced_image().await;
     let contact = broker.core.wait_for_failover(crate::limits::METADATA_FAILOVER_WAIT).await;
     // Close the connection, because clients keep using any broker that responds at all.
     if contact == Contact::Stale {

@@ -19,7 +19,7 @@ output=$(mktemp)
 trap 'rm -f "$output"' EXIT
 "$model" replication "${1:-}" >"$output" &
 failed=0
-for name in truncation compaction bootstrap dynamic-quorum handover relaxed mirroring tiering; do
+for name in truncation compaction bootstrap dynamic-quorum handover stopping election relaxed mirroring tiering; do
   "$model" "$name" "${1:-}" || failed=1
 done
 wait $! || failed=1

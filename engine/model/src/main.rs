@@ -11,12 +11,15 @@
 #![allow(clippy::disallowed_methods, reason = "the checker times its runs and is no part of the engine")]
 
 mod bootstrap;
+mod brokers;
 mod compaction;
 mod dynamic_quorum;
+mod election;
 mod handover;
 mod mirroring;
 mod relaxed;
 mod replication;
+mod stopping;
 mod tiering;
 mod truncation;
 
@@ -130,6 +133,8 @@ fn main() {
         run::<bootstrap::Cfg>("bootstrap", &which),
         run::<dynamic_quorum::Cfg>("dynamic-quorum", &which),
         run::<handover::Cfg>("handover", &which),
+        run::<stopping::Cfg>("stopping", &which),
+        run::<election::Cfg>("election", &which),
         run::<relaxed::Cfg>("relaxed", &which),
         run::<tiering::Cfg>("tiering", &which),
         run::<mirroring::Cfg>("mirroring", &which),
@@ -142,9 +147,13 @@ fn main() {
     std::process::exit((wrong > 0 || count == 0 && which != "list") as i32);
 }
 
-/// Defines a model's planted bugs. Each entry gives a bit index, a constant, a run name and a description.
+/// Defines a model's planted bugs. Each entry gives a bit index, a constant, a run name and a description. A model with
+/// more than 64 bugs names a wider type first.
 #[macro_export]
-macro_rules! bugs { ($($i:literal $n:ident $s:literal $t:literal;)*) => {
-    $(#[doc = $t] pub const $n: u64 = 1 << $i;)*
-    pub const ALL: &[(u64, &str, &str)] = &[$((1 << $i, $s, $t)),*];
-} }
+macro_rules! bugs {
+    (type $bits:ty; $($i:literal $n:ident $s:literal $t:literal;)*) => {
+        $(#[doc = $t] pub const $n: $bits = 1 << $i;)*
+        pub const ALL: &[($bits, &str, &str)] = &[$((1 << $i, $s, $t)),*];
+    };
+    ($($entries:tt)*) => { $crate::bugs! { type u64; $($entries)* } };
+}

@@ -23,14 +23,22 @@
 //! - **H6** A nomination ends when the leader changes, or the successor is fenced or leaves the ISR. The leader resumes
 //!   only when it applies metadata without a nomination. If the move is still required, the controller nominates again.
 //!   The engine does so in the same record, which is the case in which the leader skips the image between the two.
-//! - **H7** After a timeout without progress, the controller forces the election, or cancels an optional move. The
-//!   leader reports progress by an AlterPartition with the unchanged ISR. A new controller restarts the timer.
+//! - **H7** The controller forces the election (election N4), or cancels an optional move, only if the leader has made
+//!   no request for a timeout, or at a shutdown's deadline. A leader in a required handover keeps reporting, with or
+//!   without progress and *also after it has resumed* (H11), by an AlterPartition with the unchanged ISR. A leader
+//!   that waits only for its own disk falls silent. A new controller restarts the timer.
 //! - **H8** Without the lease, the leader withdraws its request (R9) and resumes. A request that was sent may commit
 //!   nevertheless. Until the leader applies a newer partition epoch, it therefore acknowledges `acks=1` only once
 //!   committed, *even if the lease returns*. When the lease returns, the leader takes a new target.
 //! - **H9** A leader that applies a newer leader epoch of its own keeps its waiting batches, however many epochs it
 //!   has skipped, unless it has stepped down in between. It still resets the acknowledged ends (R11). A follower
 //!   answers a stale append with `NotReady`, not `Fenced`, if the sender also leads the follower's newer epoch.
+//! - **H10** In a required handover, the leader removes an awaited member without progress by an ordinary ISR shrink,
+//!   if the minimum remains.
+//! - **H11** While an awaited member makes no progress, the leader resumes its producers, *unless it has requested the
+//!   election in the current partition epoch*. A required handover keeps its nomination, and the leader pauses again
+//!   with a new target when the member has progressed or left. In an optional handover the leader requests the
+//!   unchanged ISR, on which the controller ends an optional nomination.
 //!
 //! The `properties` module defines the invariants, and `configs` the limits of each run.
 //!
@@ -71,7 +79,7 @@ pub mod bug {
         5 OMIT_LEADER "request-omits-leader" "H5: the leader does not wait for its own flush";
         6 OMIT_PROPOSED "request-omits-proposed" "H5: the leader does not wait for a proposed ISR member";
         7 OMIT_TRIAL "request-omits-trial" "H5: the leader does not wait for a follower on trial";
-        8 NO_SHRINK "no-shrink-while-parked" "H5: the ISR does not shrink during a handover";
+        8 NO_SHRINK "no-shrink-while-parked" "H10: only the lag timeout removes a stuck follower";
         9 KEEP_DEAD_SUCCESSOR "nomination-outlives-successor" "H6: a successor outside the ISR stays nominated";
         10 KEEP_AFTER_ELECTION "nomination-outlives-election" "H6: a leader change keeps the nomination";
         11 NO_NEW_TIMER "new-controller-without-timer" "H7: a new controller starts no timer for an open nomination";
@@ -83,6 +91,14 @@ pub mod bug {
         17 FENCE_SAME_LEADER "follower-fences-same-leader" "H9: a follower answers every stale append with `Fenced`";
         18 KEEP_ACKED_ENDS "new-epoch-keeps-acked-ends" "H9: a new epoch of the same leader keeps acknowledged ends";
         19 WAIT_AS_FOLLOWER "batches-outlive-step-down" "H9: a leader that steps down keeps its waiting batches";
+        20 REPORT_ONLY_PROGRESS "reports-only-progress" "H7: a leader sends no report while a member is stuck";
+        21 RESUME_SILENTLY "resumed-leader-is-silent" "H7: a leader that has resumed sends no report";
+        22 SHRINK_BELOW_MIN "handover-shrinks-below-min" "H10: the leader removes a member that the minimum needs";
+        23 NEVER_RESUME_STALLED "parked-beside-stuck-follower" "H11: the leader keeps parking without progress";
+        24 RESUME_AFTER_REQUEST "resumes-after-request" "H11: the leader resumes after it has requested the election";
+        25 RESUME_KEEPS_TARGET "second-pause-keeps-target" "H11: the leader pauses again with its old target";
+        26 NEVER_PAUSE_AGAIN "no-second-pause" "H11: the leader does not pause again";
+        27 NO_CANCEL "optional-never-cancelled" "H11: the unchanged ISR does not end an optional nomination";
     }
 }
 

@@ -9,7 +9,8 @@ use super::Cfg;
 use super::spec::Action::{ApplyImage, Controller, Leader};
 use super::spec::ControllerAction::*;
 use super::spec::LeaderAction::*;
-use super::spec::{Acks, Action, Answer, BROKERS, Batch, MoveKind, State, contains, members};
+use super::spec::{Acks, Action, Answer, Batch, MoveKind, State};
+use crate::brokers::{BROKERS, contains, members};
 
 pub fn all(cfg: &Cfg) -> Vec<Property<Cfg>> {
     let mut properties = vec![
@@ -17,10 +18,15 @@ pub fn all(cfg: &Cfg) -> Vec<Property<Cfg>> {
         Property::always("acks=1 is lost only by force", |_, s| acks_one_is_lost_only_by_force(s)),
         Property::always("no failed batch survives", |_, s| no_failed_batch_survives(s)),
     ];
+    if cfg.budget.shrinks + cfg.budget.removals == 0 && !cfg.move_kinds.contains(&MoveKind::Removal) {
+        properties.push(Property::always("a move keeps the minimum ISR size", |cfg: &Cfg, s: &State| {
+            s.metadata.isr.count_ones() >= cfg.min_isr
+        }));
+    }
     if cfg.liveness {
         properties.extend([
             Property::always("a move completes", move_completes),
-            Property::always("a paused follower blocks no move", paused_follower_blocks_no_move),
+            Property::always("writes resume beside a stuck follower", writes_resume_beside_stuck_follower),
             Property::always("writes resume after a dead successor", writes_resume_after_dead_successor),
             Property::always("writes resume without a quorum", writes_resume_without_quorum),
             Property::always("a hung leader is replaced", hung_leader_is_replaced),
@@ -52,7 +58,7 @@ fn acks_one_is_lost_only_by_force(s: &State) -> bool {
 /// election has deposed the batch's leader, or that leader lost its lease and appended the batch after its request.
 fn no_failed_batch_survives(s: &State) -> bool {
     batches_with(s, Answer::Failed)
-        .filter(|(_, batch)| !contains(s.forced_out, batch.leader) && !batch.follows_request)
+        .filter(|(_, batch)| !contains(s.forced_out, batch.leader) && !batch.follows_withdrawal)
         .all(|(index, _)| !s.replica(s.metadata.leader).records().contains(&index))
 }
 
@@ -60,11 +66,17 @@ fn move_completes(cfg: &Cfg, s: &State) -> bool {
     Recovery::new(cfg, s, 0).completes_move()
 }
 
-/// The follower still sends heartbeats, so only the leader can remove it from the ISR.
-fn paused_follower_blocks_no_move(cfg: &Cfg, s: &State) -> bool {
-    let Some(successor) = s.metadata.successor else { return true };
-    members(s.metadata.isr & !(1 << s.metadata.leader | 1 << successor))
-        .all(|paused| Recovery::new(cfg, s, 1 << paused).completes_move())
+/// The follower still sends heartbeats, and the lag timeout never fires. The move ends too, unless it is required and
+/// the ISR cannot spare the follower. A successor that is elected nevertheless is the subject of the next property.
+fn writes_resume_beside_stuck_follower(cfg: &Cfg, s: &State) -> bool {
+    let followers = if s.metadata.successor.is_some() { s.metadata.isr & !(1 << s.metadata.leader) } else { 0 };
+    members(followers).all(|stuck| {
+        let mut recovery = Recovery { has_lag_timeout: false, ..Recovery::new(cfg, s, 1 << stuck) };
+        recovery.settle();
+        let metadata = recovery.state.metadata;
+        let may_wait = metadata.pending_move != Some(MoveKind::Optional) && metadata.isr.count_ones() <= cfg.min_isr;
+        metadata.leader == stuck || (metadata.pending_move.is_none() || may_wait) && recovery.accepts_write(Acks::One)
+    })
 }
 
 /// The controller may fence the successor first, or elect it first if the leader has sent its request.
@@ -87,7 +99,7 @@ fn writes_resume_after_dead_successor(cfg: &Cfg, s: &State) -> bool {
 /// The brokers stay alive. They get no more metadata, unless some of them know a newer leader epoch than the others:
 /// like any election, a handover needs its record to reach the new leader.
 fn writes_resume_without_quorum(cfg: &Cfg, s: &State) -> bool {
-    let mut recovery = Recovery { cfg, state: *s, running: 0b111, has_quorum: false };
+    let mut recovery = Recovery { cfg, state: *s, running: 0b111, has_quorum: false, has_lag_timeout: false };
     if s.replicas.iter().any(|it| it.epoch != s.replica(0).epoch) {
         BROKERS.into_iter().for_each(|id| recovery.attempt(ApplyImage(id)));
     }
@@ -112,11 +124,12 @@ struct Recovery<'a> {
     /// The brokers that take steps.
     running: u8,
     has_quorum: bool,
+    has_lag_timeout: bool,
 }
 
 impl<'a> Recovery<'a> {
     fn new(cfg: &'a Cfg, s: &State, stopped: u8) -> Self {
-        Recovery { cfg, state: *s, running: !(stopped | s.metadata.fenced), has_quorum: true }
+        Recovery { cfg, state: *s, running: !(stopped | s.metadata.fenced), has_quorum: true, has_lag_timeout: true }
     }
 
     fn attempt(&mut self, action: Action) {
@@ -146,14 +159,30 @@ impl<'a> Recovery<'a> {
         let Some(leadership) = self.state.replica(id).leadership else { return };
         self.attempt(Leader(id, if self.has_quorum { RegainLease } else { LoseLease }));
         self.replicate(id);
+        self.attempt(Leader(id, PauseAgain));
         for stopped in members(leadership.awaited() & !self.running) {
-            self.attempt(Leader(id, EndTrials));
-            self.attempt(Controller(CommitShrink(stopped)));
-            self.attempt(Controller(CommitSameIsr));
+            self.handle_stopped_follower(id, stopped);
         }
         if self.has_quorum {
             self.attempt(Leader(id, RequestElection));
             self.attempt(Controller(CommitElection));
+        }
+    }
+
+    /// Removes the follower by the first rule that allows it, or else resumes the producers (H10, H11).
+    fn handle_stopped_follower(&mut self, leader: u8, stopped: u8) {
+        self.attempt(Leader(leader, EndTrials));
+        if self.has_lag_timeout {
+            self.attempt(Controller(CommitShrink(stopped)));
+        }
+        self.attempt(Controller(CommitStalledRemoval(stopped)));
+        let Some(leadership) = self.state.replica(leader).leadership else { return };
+        let is_stalled = contains(leadership.behind() & self.state.metadata.isr, stopped);
+        if is_stalled {
+            self.attempt(Leader(leader, Resume));
+        }
+        if is_stalled || contains(leadership.proposed, stopped) {
+            self.attempt(Controller(CommitSameIsr));
         }
     }
 

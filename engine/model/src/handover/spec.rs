@@ -1,21 +1,13 @@
-//! The states and actions of the handover model. A set of brokers is a `u8` with one bit per broker.
+//! The states and actions of the handover model.
 
 use std::fmt;
 
 use super::Cfg;
 use super::bug::*;
+use crate::brokers::{BROKERS, contains, members, require, set_of, spend};
 
-pub const BROKERS: [u8; 3] = [0, 1, 2];
 /// Includes the batch with which a liveness property probes the leader.
 const MAX_BATCHES: usize = 4;
-
-pub fn contains(set: u8, broker: u8) -> bool {
-    set & 1 << broker != 0
-}
-
-pub fn members(set: u8) -> impl Iterator<Item = u8> {
-    BROKERS.into_iter().filter(move |broker| contains(set, *broker))
-}
 
 /// How many more times each kind of action may happen.
 #[derive(Clone, Copy, Debug, Default, Hash, PartialEq)]
@@ -62,7 +54,9 @@ pub struct Batch {
     offset: u8,
     pub answer: Answer,
     /// True if the leader appended the batch after its request, and has not learnt that the request failed (H8).
-    pub follows_request: bool,
+    follows_request: bool,
+    /// True if the leader also had no lease at the append.
+    pub follows_withdrawal: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, Hash, PartialEq)]
@@ -83,7 +77,7 @@ pub struct Leadership {
     is_current: bool,
     isr: u8,
     successor: Option<u8>,
-    proposed: u8,
+    pub proposed: u8,
     on_trial: u8,
     /// The leader's own durable end, and the ends that its followers have acknowledged in this leader epoch.
     durable_ends: [u8; 3],
@@ -91,6 +85,8 @@ pub struct Leadership {
     min_end_to_join: u8,
     has_lease: bool,
     target: Option<u8>,
+    /// True if the leader has resumed its producers, because an awaited member makes no progress (H11).
+    has_resumed: bool,
     /// True if the leader has requested the election in the applied partition epoch.
     has_requested: bool,
 }
@@ -99,6 +95,11 @@ impl Leadership {
     /// Returns the replicas that the HW waits for (R7, R28).
     pub fn awaited(&self) -> u8 {
         self.isr | self.proposed | self.on_trial
+    }
+
+    /// Returns the awaited replicas that miss the target. Without a clock, any of them may count as making no progress.
+    pub fn behind(&self) -> u8 {
+        self.awaited() & set_of(|id| Some(self.durable_ends[id as usize]) < self.target)
     }
 
     fn min_durable_end(&self, set: u8) -> u8 {
@@ -151,13 +152,19 @@ pub enum ControllerAction {
     BeginMove(MoveKind, u8),
     NominateAgain(u8),
     CommitElection,
-    /// Commits a progress report (H7) or a withdrawal (H8).
+    /// Commits a report (H7), a withdrawal (H8) or a cancellation (H11).
     CommitSameIsr,
+    /// Commits the removal of a follower after the lag timeout.
     CommitShrink(u8),
+    /// Commits the removal of an awaited member without progress (H10).
+    CommitStalledRemoval(u8),
     CommitExpansion(u8),
     FenceFollower(u8),
     RemoveFollower(u8),
+    /// The leader is silent or cut off, or its shutdown has reached the deadline.
     TimeOut,
+    /// The timer expires, although the leader runs and reaches the controller.
+    TimeOutInContact,
     /// Elects the given ISR member without the leader's cooperation. The old leader stays in the ISR until fenced.
     FailOver(u8),
     ChangeController,
@@ -172,6 +179,8 @@ pub enum LeaderAction {
     EndTrials,
     Propose(u8),
     RequestElection,
+    Resume,
+    PauseAgain,
     LoseLease,
     RegainLease,
 }
@@ -184,16 +193,6 @@ impl State {
     fn waiting_batches(&mut self, leader: u8) -> impl Iterator<Item = &mut Batch> {
         self.batches.iter_mut().flatten().filter(move |it| it.leader == leader && it.answer == Answer::Waiting)
     }
-}
-
-/// Disables an action, by way of `?`, unless `condition` holds.
-fn require(condition: bool) -> Option<()> {
-    condition.then_some(())
-}
-
-/// Saturates, because the liveness properties ignore the budget.
-fn spend(budget: &mut u8) {
-    *budget = budget.saturating_sub(1);
 }
 
 impl Cfg {
@@ -213,13 +212,16 @@ impl Cfg {
     pub(super) fn candidates(&self, s: &State, out: &mut Vec<Action>) {
         use {ControllerAction::*, LeaderAction::*};
         out.extend(BROKERS.map(Action::ApplyImage));
-        out.extend([CommitElection, CommitSameIsr, TimeOut, ChangeController].map(Action::Controller));
+        out.extend(
+            [CommitElection, CommitSameIsr, TimeOut, TimeOutInContact, ChangeController].map(Action::Controller),
+        );
         for id in members(s.metadata.replicas & !(1 << s.metadata.leader)) {
             let mut add = |is_allowed: bool, action| out.extend(is_allowed.then_some(Action::Controller(action)));
             self.move_kinds.iter().for_each(|kind| add(s.budget.moves > 0, BeginMove(*kind, id)));
             add(true, NominateAgain(id));
             add(self.has_joins, CommitExpansion(id));
             add(s.budget.shrinks > 0, CommitShrink(id));
+            add(self.has_stalls, CommitStalledRemoval(id));
             add(s.budget.shrinks > 0, FenceFollower(id));
             add(s.budget.removals > 0, RemoveFollower(id));
             add(s.budget.failovers > 0, FailOver(id));
@@ -229,6 +231,8 @@ impl Cfg {
             self.acks.iter().for_each(|acks| add(s.budget.batches > 0, Append(*acks)));
             add(true, Flush);
             add(true, RequestElection);
+            add(self.has_stalls, Resume);
+            add(self.has_stalls, PauseAgain);
             add(self.has_joins, EndTrials);
             add(self.has_lease_expiry, LoseLease);
             add(self.has_lease_expiry, RegainLease);
@@ -280,10 +284,21 @@ impl Cfg {
                 require(is_isr_follower(successor))?;
                 self.elect(&mut s.metadata, successor);
             }
-            CommitSameIsr => require(requester.is_some_and(|it| it.successor.is_some() || it.proposed != 0))?,
+            CommitSameIsr => {
+                require(requester.is_some_and(|it| it.successor.is_some() || it.proposed != 0))?;
+                if before.pending_move == Some(MoveKind::Optional) && !self.has(NO_CANCEL) {
+                    end_nomination(&mut s.metadata);
+                }
+            }
             CommitShrink(id) => {
-                require(is_isr_follower(id) && !(requester?.target.is_some() && self.has(NO_SHRINK)))?;
+                require(is_isr_follower(id) && requester.is_some())?;
                 spend(&mut s.budget.shrinks);
+                s.metadata.isr &= !(1 << id);
+            }
+            CommitStalledRemoval(id) => {
+                require(before.pending_move? != MoveKind::Optional && !self.has(NO_SHRINK))?;
+                require(is_isr_follower(id) && contains(requester?.behind(), id))?;
+                require(before.isr.count_ones() > self.min_isr || self.has(SHRINK_BELOW_MIN))?;
                 s.metadata.isr &= !(1 << id);
             }
             CommitExpansion(id) => {
@@ -308,6 +323,11 @@ impl Cfg {
                     MoveKind::Required | MoveKind::Removal => self.force_election(s, successor),
                 }
             }
+            TimeOutInContact => {
+                let successor = before.successor.filter(|id| is_isr_follower(*id))?;
+                require(before.pending_move? != MoveKind::Optional && !self.is_reporting(&requester?))?;
+                self.elect(&mut s.metadata, successor);
+            }
             FailOver(id) => {
                 require(is_isr_follower(id))?;
                 spend(&mut s.budget.failovers);
@@ -325,6 +345,12 @@ impl Cfg {
         // Every change bumps the partition epoch.
         s.replicas.iter_mut().flat_map(|it| &mut it.leadership).for_each(|it| it.is_current = false);
         Some(())
+    }
+
+    /// H7: true if a leader in a required handover sends requests more often than the timer expires.
+    fn is_reporting(&self, leadership: &Leadership) -> bool {
+        !(leadership.behind() != 0 && self.has(REPORT_ONLY_PROGRESS)
+            || leadership.has_resumed && self.has(RESUME_SILENTLY))
     }
 
     fn force_election(&self, s: &mut State, successor: u8) {
@@ -357,6 +383,7 @@ impl Cfg {
                     offset: replica.end,
                     answer: Answer::Waiting,
                     follows_request: leadership.has_requested,
+                    follows_withdrawal: leadership.has_requested && !leadership.has_lease,
                 });
                 replica.log[replica.end as usize] = s.batch_count;
                 replica.end += 1;
@@ -382,15 +409,21 @@ impl Cfg {
                 require(self.is_handing_over(leadership) && self.is_target_flushed(id, leadership)?)?;
                 leadership.has_requested = true;
             }
+            Resume => {
+                require(leadership.behind() & !(1 << id) != 0 && !self.has(NEVER_RESUME_STALLED))?;
+                require(!leadership.has_requested || self.has(RESUME_AFTER_REQUEST))?;
+                leadership.has_resumed = true;
+            }
+            PauseAgain => leadership.has_resumed &= self.has(NEVER_PAUSE_AGAIN),
             LoseLease => leadership.has_lease = false,
             RegainLease => leadership.has_lease = true,
         }
         Some(())
     }
 
-    /// H3 and H8: true while the leader parks client batches.
+    /// H3, H8 and H11: true while the leader parks client batches.
     fn is_handing_over(&self, leadership: &Leadership) -> bool {
-        leadership.successor.is_some() && (leadership.has_lease || self.has(NEVER_RESUME))
+        leadership.successor.is_some() && !leadership.has_resumed && (leadership.has_lease || self.has(NEVER_RESUME))
     }
 
     /// The condition of H5. Returns `None` outside a handover.
@@ -410,7 +443,10 @@ impl Cfg {
         let Some(leadership) = &mut replica.leadership else { return };
         if self.is_handing_over(leadership) {
             leadership.target.get_or_insert(replica.end);
-        } else if leadership.successor.is_none() || !self.has(OLD_TARGET) {
+        } else if leadership.successor.is_none() {
+            leadership.target = None;
+            leadership.has_resumed = false;
+        } else if !self.has(if leadership.has_resumed { RESUME_KEEPS_TARGET } else { OLD_TARGET }) {
             leadership.target = None;
         }
     }
@@ -430,6 +466,7 @@ impl Cfg {
             if batch.offset < if needs_commit { committed_end } else { local_end } {
                 batch.answer = Answer::Acknowledged;
                 batch.follows_request = false;
+                batch.follows_withdrawal = false;
             }
         }
     }
@@ -479,7 +516,10 @@ impl Cfg {
                 has_requested: false,
                 ..if is_new_epoch { self.begin_epoch(id, replica) } else { replica.leadership? }
             });
-            s.waiting_batches(id).for_each(|batch| batch.follows_request = false);
+            for batch in s.waiting_batches(id) {
+                batch.follows_request = false;
+                batch.follows_withdrawal = false;
+            }
         }
         Some(())
     }

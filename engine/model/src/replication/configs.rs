@@ -348,7 +348,7 @@ pub fn correct() -> Vec<Cfg> {
 
 /// Liveness: from every reachable state a fair schedule without faults heals the partition.
 pub fn liveness_runs() -> Vec<Cfg> {
-    let with = |b: u64, c: Cfg| Cfg { name: bug::ALL.iter().find(|x| x.0 == b).unwrap().1, bugs: b, ..c };
+    let with = |b: u128, c: Cfg| Cfg { name: bug::ALL.iter().find(|x| x.0 == b).unwrap().1, bugs: b, ..c };
     let rf2 = Cfg { replicas: 2, isr: 0b11, epochs: 3, pepochs: 4, liveness: true, ..BASE };
     vec![
         Cfg { name: "live-rf2-min2-crash", log: 1, reboots: 1, ..rf2 },
@@ -428,7 +428,7 @@ const ZOMBIE_E2: &[Act] = &[
 
 /// Returns the runs for option Q (commit by majority), including its planted bugs.
 pub fn option_q() -> Vec<Cfg> {
-    let with = |b: u64, c: Cfg| Cfg { name: bug::ALL.iter().find(|x| x.0 == b).unwrap().1, bugs: b, ..c };
+    let with = |b: u128, c: Cfg| Cfg { name: bug::ALL.iter().find(|x| x.0 == b).unwrap().1, bugs: b, ..c };
     let q = Cfg { q: true, elect: false, together: false, lag: 3, ..BASE };
     let q1 = Cfg { log: 1, appends: 2, epochs: 5, pepochs: 5, shrink: false, ..q };
     let q2 = Cfg { log: 1, appends: 2, epochs: 3, pepochs: 5, ..q };
@@ -469,7 +469,7 @@ const OLD_EPOCH_COMMIT: &[Act] = &[
 
 /// Returns the smallest configuration that exposes each planted bug.
 pub fn planted() -> Vec<Cfg> {
-    let with = |b: u64, c: Cfg| Cfg { name: bug::ALL.iter().find(|x| x.0 == b).unwrap().1, bugs: b, ..c };
+    let with = |b: u128, c: Cfg| Cfg { name: bug::ALL.iter().find(|x| x.0 == b).unwrap().1, bugs: b, ..c };
     let rf2 = Cfg { replicas: 2, isr: 0b11, epochs: 2, pepochs: 3, ..BASE };
     let rival2 = Cfg { replicas: 2, isr: 0b11, ..RIVAL };
     vec![
@@ -489,6 +489,8 @@ pub fn planted() -> Vec<Cfg> {
         with(bug::DROP_ON_REJECT, Cfg { parked: 1, min: 1, epochs: 1, pepochs: 2, ..OUT }),
         with(bug::MIN_OVER_MAXIMAL, Cfg { isr: 0b001, ..OUT }),
         with(bug::NEW_LEADER_EXPOSES, rf2),
+        with(bug::FETCH_WAITS, rf2),
+        with(bug::INHERITED_DESPITE_ELR, Cfg { epochs: 3, pepochs: 4, log: 1, ..rf2 }),
         with(bug::HW_UNMATCHED, Cfg { isr: 0b011, min: 1, ..RIVAL }),
         with(bug::ACK_UNMATCHED, rival2),
         with(bug::ACK_NO_INCARNATION, Cfg { losses: 1, min: 1, epochs: 3, pepochs: 5, ..rival2 }),

@@ -25,7 +25,8 @@
 //!   record has an older epoch.
 //! - **R7** The HW is the minimum durable end over the ISR and `proposed`, including the leader. It advances only while
 //!   the committed ISR has at least the effective min members, all read from one metadata version. An `acks=all`
-//!   request completes when the HW passes its record.
+//!   request completes when the HW passes its record. Below the min, a leader whose metadata has an *empty ELR* still
+//!   advances the HW, up to the epoch start. The winner of an unclean election thus serves its log.
 //! - **R8** An acknowledged end offset counts only in its leader epoch, and for the incarnation named in the leader's
 //!   metadata. A new incarnation resets it to 0.
 //! - **R9** AlterPartition commits only if the leader epoch, partition epoch and added incarnations are current, the
@@ -48,9 +49,9 @@
 //! - **R16** The controller elects an unfenced ISR member. If there is none, it elects an unfenced ELR member, which
 //!   becomes the whole ISR while the old ISR moves to the ELR. A leader change, including to no leader, bumps the
 //!   leader epoch; every change bumps the partition epoch. Shrinks and removals need no leader epoch bump.
-//! - **R17** A leader serves Fetch and ListOffsets only once its HW has reached the epoch start, and returns
-//!   OFFSET_NOT_AVAILABLE until then. A follower sets `hw := max(hw, min(leader's HW, matched))` and exposes records
-//!   below `min(hw, durable)`.
+//! - **R17** A leader serves every offset below its own HW. Only the latest offset (ListOffsets) waits until the HW
+//!   has reached the epoch start, and is OFFSET_NOT_AVAILABLE until then. A follower sets
+//!   `hw := max(hw, min(leader's HW, matched))` and exposes records below `min(hw, durable)`.
 //! - **R18** A hole (R21) may be filled from any replica with the same epoch at those offsets, even a zombie or
 //!   non-electable one, or by an append of that epoch.
 //! - **R19** (Not modelled.) The log start offset never exceeds the HW. A follower whose log ends below the leader's
@@ -96,7 +97,7 @@
 //!   also waits for the follower, but never decreases. `joining` never counts towards the effective min. The leader
 //!   proposes the follower only under R10. It may end a trial at any time, which leaves `proposed` unchanged (R9).
 //!
-//! The `properties` module defines S1 to S12 and L1 to L3, and `configs` the limits of each run. Option Q, commit by
+//! The `properties` module defines S1 to S13 and L1 to L3, and `configs` the limits of each run. Option Q, commit by
 //! majority, is modelled but not implemented.
 //!
 //! This model allows the election of any unfenced ISR member at any time, which includes every planned change of
@@ -168,7 +169,7 @@ impl Run for Model {
             "live-all-rf2-min1",
             "live-all-rf3-min1",
         ];
-        const LONG: u64 = bug::EXPAND_BEHIND_START | bug::OFFSET_ONLY | bug::NO_INCARNATION_ALTER | bug::ACK_PAST_HOLE;
+        const LONG: u128 = bug::EXPAND_BEHIND_START | bug::OFFSET_ONLY | bug::NO_INCARNATION_ALTER | bug::ACK_PAST_HOLE;
         match self.cfg.name {
             _ if self.cfg.q => Size::Endless,
             _ if self.planted() && self.cfg.bugs & LONG == 0 => Size::Quick,

@@ -52,23 +52,22 @@ fn logs_match(_: &Model, s: &State) -> bool {
 
 /// S6. Every record that a replica exposes, below its HW and durable end, is committed. Follower reads are therefore
 /// safe, and logs agree below the HW.
-fn visible_is_committed(_: &Model, s: &State) -> bool {
+fn visible_is_committed(m: &Model, s: &State) -> bool {
     s.replica.iter().all(|r| {
-        let n = r.hw.min(r.durable);
+        let n = m.fetchable_end(r);
         let (len, records) =
             if r.unclean_epoch.max(r.epoch) >= s.era { (s.committed_len, &s.committed) } else { (s.past_len, &s.past) };
         n <= len && (0..n as usize).all(|i| r.log[i] == records[i])
     })
 }
 
-/// S7. A client that tracks leader epochs never sees the HW decrease: a serving leader (HW >= its epoch start) exposes
-/// everything exposed in earlier epochs.
-fn hw_is_monotonic(m: &Model, s: &State) -> bool {
+/// S7. A client that tracks leader epochs never sees the latest offset decrease: a leader's answer to ListOffsets
+/// covers everything exposed in earlier epochs.
+fn latest_offset_is_monotonic(m: &Model, s: &State) -> bool {
     s.replica.iter().filter(|r| r.role == Role::Leader && r.epoch >= s.era).all(|r| {
-        let serves_reads = r.hw >= r.start || m.bug(bug::NEW_LEADER_EXPOSES);
         let exposed =
             (0..s.committed_len as usize).filter(|&i| s.committed_epoch[i] < r.epoch).max().map_or(0, |i| i as u8 + 1);
-        !serves_reads || r.hw >= exposed
+        m.latest_offset(r).is_none_or(|latest| latest >= exposed)
     })
 }
 
@@ -85,7 +84,8 @@ fn leader_waits_for_the_electable(m: &Model, s: &State) -> bool {
     m.cfg.q
         || s.replica.iter().filter(|r| r.role == Role::Leader && r.epoch == c.leader_epoch).all(|r| {
             let known = &s.metadata[r.applied as usize];
-            size(known.isr) < known.effective_min() || (c.isr | c.elr) & !(known.isr | r.proposed) == 0
+            size(known.isr) < known.effective_min() && known.elr != 0
+                || (c.isr | c.elr) & !(known.isr | r.proposed) == 0
         })
 }
 
@@ -93,6 +93,11 @@ fn leader_waits_for_the_electable(m: &Model, s: &State) -> bool {
 /// the leader knew. A higher min may overtake the request, because it does not bump the partition epoch (R25).
 fn degrading_keeps_copies(_: &Model, s: &State) -> bool {
     s.violation & V_FEW_COPIES == 0
+}
+
+/// S13. A running leader serves every offset below its own HW, without another replica. Holes are exempt (R21).
+fn leader_serves_below_hw(m: &Model, s: &State) -> bool {
+    m.cfg.q || s.replica.iter().filter(|r| r.role == Role::Leader).all(|r| m.fetchable_end(r) == r.hw)
 }
 
 /// L1. If faults stop and all brokers return, a fair schedule elects a leader, brings all replicas into the ISR,
@@ -121,10 +126,11 @@ pub fn safety() -> Vec<Property<Model>> {
         Property::always("S4 ISR and ELR members have all committed on disk", electable_replicas_are_complete),
         Property::always("S5 log matching", logs_match),
         Property::always("S6 visible is committed", visible_is_committed),
-        Property::always("S7 exposed HW never decreases", hw_is_monotonic),
+        Property::always("S7 the latest offset never decreases", latest_offset_is_monotonic),
         Property::always("S8 one leader per epoch", one_leader_per_epoch),
         Property::always("S9 leader waits for all electable", leader_waits_for_the_electable),
         Property::always("S12 degrading keeps the min and two members", degrading_keeps_copies),
+        Property::always("S13 leader serves all below its HW", leader_serves_below_hw),
     ]
 }
 

@@ -44,6 +44,7 @@ fn members(m: Mask) -> impl Iterator<Item = usize> {
 /// Planted bugs, as bits of `Cfg::bugs`. With no bit set, the protocol is as specified.
 pub mod bug {
     crate::bugs! {
+        type u128;
         0 HW_COMMITTED_ISR "hw-committed-isr" "HW is the minimum over the committed ISR only, not the maximal ISR";
         1 ACK_BEFORE_DURABLE "ack-before-durable" "a follower acknowledges what it has only in memory";
         2 HW_UNDER_MIN "hw-under-min-isr" "HW advances while |ISR| < min.insync.replicas, although ELR members are electable";
@@ -59,7 +60,9 @@ pub mod bug {
         12 SAME_EPOCH_RESTART "restart-keeps-epoch" "a leader that restarts quickly keeps its leader epoch";
         13 DROP_ON_REJECT "drop-pending-on-reject" "the leader forgets a rejected expansion without a newer partition epoch";
         14 MIN_OVER_MAXIMAL "min-isr-over-maximal" "|ISR| >= min.insync is tested on the maximal instead of the committed ISR";
-        15 NEW_LEADER_EXPOSES "new-leader-exposes-known-hw" "a new leader exposes its HW before that has reached its epoch start";
+        15 NEW_LEADER_EXPOSES "new-leader-exposes-known-hw" "a new leader returns its HW as the latest offset before that has reached its epoch start";
+        65 INHERITED_DESPITE_ELR "inherited-despite-elr" "below the min, a leader commits up to its epoch start although the ELR has members";
+        64 FETCH_WAITS "fetch-waits-for-epoch-start" "a leader serves no fetch until its HW has reached its epoch start";
         16 HW_UNMATCHED "follower-hw-unmatched" "a follower adopts the leader's HW up to its durable end before its log is matched";
         17 ACK_UNMATCHED "ack-unmatched" "a follower acknowledges its durable end before its log is matched";
         18 ACK_NO_INCARNATION "ack-without-incarnation" "the leader counts a durable end from another incarnation of the follower";
@@ -146,7 +149,7 @@ pub struct Cfg {
     pub learn: bool,            // a follower learns a newer epoch from an append, not only from metadata
     pub q: bool,                // option Q: commit by majority
     pub liveness: bool,         // also check L1 to L3
-    pub bugs: u64,
+    pub bugs: u128,
 }
 
 /// One version of the metadata log, as far as this partition is concerned.
@@ -340,7 +343,7 @@ pub struct Model {
 }
 
 impl Model {
-    pub fn bug(&self, b: u64) -> bool {
+    pub fn bug(&self, b: u128) -> bool {
         self.cfg.bugs & b != 0
     }
 
@@ -851,7 +854,19 @@ impl Model {
         matches!(m, Msg::Append { record, .. } if *record != 0) || self.cfg.parked > 1
     }
 
+    /// R17. Returns the offset below which the replica serves fetches from its own disk.
+    pub fn fetchable_end(&self, r: &Replica) -> u8 {
+        let is_waiting = r.role == Role::Leader && r.hw < r.start && self.bug(bug::FETCH_WAITS);
+        if is_waiting { 0 } else { r.hw.min(r.durable) }
+    }
+
+    /// R17. Returns the leader's answer to ListOffsets for the latest offset, or `None` for OFFSET_NOT_AVAILABLE.
+    pub fn latest_offset(&self, r: &Replica) -> Option<u8> {
+        (r.hw >= r.start || self.bug(bug::NEW_LEADER_EXPOSES)).then_some(r.hw)
+    }
+
     /// R7. HW = min of durable ends over the maximal ISR, only while |committed ISR| >= min.insync.
+    /// Below the min, it stops at the epoch start, and needs an empty ELR.
     /// It also waits for joining followers (R28).
     fn advance_hw(&self, s: &mut State, l: usize) {
         let r = s.replica[l];
@@ -876,11 +891,15 @@ impl Model {
         if self.bug(bug::JOINING_COUNTS) {
             counted |= r.joining;
         }
-        if size(counted) < m.effective_min() && !self.bug(bug::HW_UNDER_MIN) {
+        let is_under_min = size(counted) < m.effective_min() && !self.bug(bug::HW_UNDER_MIN);
+        if is_under_min && (self.cfg.q || m.elr != 0 && !self.bug(bug::INHERITED_DESPITE_ELR)) {
             return;
         }
         let durable_end = |f: usize| if f == l { r.durable } else { r.acked[f] };
         let mut end = members(over).map(durable_end).min().unwrap_or(0).min(r.durable);
+        if is_under_min {
+            end = end.min(r.start);
+        }
         if self.cfg.q {
             // Option Q: the largest offset durable on >= min.insync members of the committed ISR, the
             // leader included, and only at a record of the leader's own epoch.
@@ -1385,7 +1404,7 @@ impl Model {
 
     /// R20. Returns the brokers to fence along with `b`: the whole ISR if no other member responds within a lease. In
     /// the model, a broker responds if its registered incarnation is running.
-    fn fenced_with(&self, s: &State, m: &Meta, b: usize, unordered: u64) -> Mask {
+    fn fenced_with(&self, s: &State, m: &Meta, b: usize, unordered: u128) -> Mask {
         let is_alive = |f: usize| m.incarnation[f] == s.replica[f].incarnation;
         let heard = members(m.isr & !m.fenced & !bit(b)).any(is_alive);
         if heard || !has(m.isr, b) || self.cfg.q || self.bug(unordered) { bit(b) } else { bit(b) | m.isr }

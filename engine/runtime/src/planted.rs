@@ -546,6 +546,14 @@ pub enum Bug {
     HandoverBeforeFlush,
     /// Deliberate bug: a leader fails its waiting batches when it begins its own next epoch (handover H9).
     NewEpochFailsWaiters,
+    /// Deliberate bug: an unclean election takes the first unfenced replica instead of the newest log (election N3).
+    UncleanTakesFirst,
+    /// Deliberate bug: a forced election takes the controller's first choice without comparing logs (election N4).
+    ForcedElectionAsksNobody,
+    /// Deliberate bug: a leader counts a stopping follower towards the minimum ISR size (stopping G1).
+    StoppingFollowerCounts,
+    /// Deliberate bug: a leader acknowledges `acks=1` below the minimum ISR size without flagging the ELR (stopping G2).
+    AcksOneWithoutFlag,
     /// Deliberate bug: a leader that is alone in its ISR acknowledges before its flush (relaxed E2).
     EarlyAckWithOneMember,
     /// Deliberate bug: a leader counts receipts although the topic was made relaxed below level 3 (relaxed E7).

@@ -88,25 +88,19 @@ pub(super) async fn leave_cluster(core: &Core, member: &Member) {
 }
 
 async fn notify_leaders(core: &Core, member: &Member, step: StopStep) {
-    if !member.image().guards_clean_stops() {
+    if !member.image().guards_clean_stops() || core.shards() == 0 {
         return;
     }
-    let notify = |shard| core.call(shard, async move |core| core.shard().replication().notify_leaders(step).await);
-    let count = async {
-        let mut partitions = 0;
-        for notified in Vec::from_iter((0..core.shards()).map(notify)) {
-            partitions += notified.await.unwrap_or(0);
-        }
-        if partitions > 0 && step == StopStep::Leaving {
-            tracing::warn!(
-                partitions,
-                "stopping without the confirmation of some leaders, which are down, unreachable or slow; producers \
-                 without idempotence may repeat the records that were in flight. Check the other nodes"
-            );
-        }
-    };
+    let notified = core.call(0, async move |core| core.shard().replication().notify_leaders(step).await);
     // A shard that hangs must not keep the broker from stopping.
-    core.io().timeout(STOP_NOTICE_TIMEOUT + MIN_FLUSH_TIME, count).await;
+    let unconfirmed = core.io().timeout(STOP_NOTICE_TIMEOUT + MIN_FLUSH_TIME, notified).await.flatten();
+    if let (Some(partitions @ 1..), StopStep::Leaving) = (unconfirmed, step) {
+        tracing::warn!(
+            partitions,
+            "stopping without the confirmation of some leaders, which are down, unreachable or slow; producers without \
+             idempotence may repeat the records that were in flight. Check the other nodes"
+        );
+    }
 }
 
 async fn announce_while_controller_responds(core: &Core, member: &Member) {

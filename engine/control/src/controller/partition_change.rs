@@ -157,13 +157,13 @@ impl<'a> PartitionChange<'a> {
         if planted!(EmptyLastIsrStays) && self.after.isr == [broker] {
             return self;
         }
-        // The records that the ELR lacks are gone with the last ISR member, so nothing is left to wait for (stopping G3).
+        // The records that the ELR misses are gone with the last ISR member, so nothing is left to wait for (stopping G3).
         self.after.has_stale_elr &= self.after.isr != [broker];
         self.after.isr.retain(|member| *member != broker);
         self
     }
 
-    /// Records that the ELR lacks records with `acks=1`, unless the ISR has its minimum size (stopping G3).
+    /// Records that the ELR misses records with `acks=1`, unless the ISR has its minimum size (stopping G3).
     pub(super) fn with_stale_elr(mut self) -> PartitionChange<'a> {
         self.after.has_stale_elr = true;
         self

@@ -58,7 +58,7 @@ pub struct PartitionState {
     /// has all committed records, but may have lost some that `durability=relaxed` has acknowledged (relaxed E4). The
     /// metadata log has this field in a [`Marks`](super::MetadataRecord::Marks) record.
     pub marks: Vec<(i32, i64)>,
-    /// True if the leader may have acknowledged records with `acks=1` that the ELR members lack. They then win no clean
+    /// True if the leader may have acknowledged records with `acks=1` that the ELR members miss. They then win no clean
     /// election, so the partition waits for its last ISR member (stopping G4). The metadata log has this field and the
     /// next two in an [`Election`](super::MetadataRecord::Election) record.
     pub has_stale_elr: bool,

@@ -794,7 +794,7 @@ impl Leader {
             || follower.is_copying_backlog
             || follower.is_lagging(now, timeouts);
         is_ready
-            && follower.stop_notice.is_none()
+            && !self.is_kept_out_by_stop(follower)
             && follower.is_working(now, timeouts)
             && !(delays_commits && self.can_spare(follower, self.in_isr(), now, timeouts))
     }

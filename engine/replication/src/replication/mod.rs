@@ -172,6 +172,10 @@ pub struct Replica {
     applied_epoch: i32,
     /// True if the latest metadata lists this replica neither in the ISR nor among the eligible leader replicas (ELR).
     is_unelectable: bool,
+    /// True if the latest metadata lists this replica in the ISR.
+    is_in_isr: bool,
+    /// True from [`Replica::on_shutdown`] on.
+    is_stopping: bool,
     /// Broker ids of the partition's former leaders that this replica still has to tell that they were replaced.
     deposed: Vec<i32>,
     /// The number of times that this replica has asked to resign leadership because of a slow or failing disk. Used
@@ -182,6 +186,8 @@ pub struct Replica {
     isolated_handovers: u8,
     /// True while the disk that this replica needs completes no writes.
     is_disk_hung: bool,
+    /// The notices of the other replicas that are stopping. They may still be in the ISR when this replica next leads.
+    stop_notices: Vec<(BrokerIncarnation, StopStep)>,
 }
 
 #[derive(Debug)]
@@ -205,10 +211,13 @@ impl Replica {
             role: Role::Unregistered,
             applied_epoch: NO_EPOCH,
             is_unelectable: false,
+            is_in_isr: false,
+            is_stopping: false,
             deposed: Vec::new(),
             handovers: 0,
             isolated_handovers: 0,
             is_disk_hung: false,
+            stop_notices: Vec::new(),
         }
     }
 
@@ -230,6 +239,7 @@ impl Replica {
         if has_min_isr && self.committed.high_watermark == log.end {
             self.isolated_handovers = 0;
         }
+        self.is_in_isr = state.isr.contains(&self.own.broker);
         let is_first = matches!(self.role, Role::Unregistered);
         (self.applied_epoch, self.is_unelectable) =
             (state.leader_epoch, state.electable().all(|broker| broker != self.own.broker));
@@ -243,8 +253,15 @@ impl Replica {
                 self.role = Role::Leader(Box::new(Leader::new(self.own, state.leader_epoch, log.end)));
             }
         }
+        self.stop_notices.retain(|(it, _)| image.incarnation(it.broker) == Some(it.incarnation));
         if let Role::Leader(leader) = &mut self.role {
             leader.apply(now, metadata, log);
+            if self.is_stopping {
+                leader.on_shutdown();
+            }
+            for (from, step) in &self.stop_notices {
+                leader.note_stop(*from, *step);
+            }
             self.advance_high_watermark(log);
         }
     }
@@ -569,18 +586,29 @@ impl Replica {
         leader.request_flag(now, timeouts)
     }
 
-    /// Handles a stopping follower's notice, which has its step and the partition epoch that it knows. Returns true if
-    /// the follower may take that step (stopping G5 and G6). The follower repeats the notice until then.
+    /// Handles the notice of a stopping replica. Returns true if this is the leader, and the replica may take `step`
+    /// (stopping G5 and G6). The replica repeats the notice until then.
     pub fn on_stop_notice(
         &mut self,
         now: Instant,
         lease: &LeaderLease,
         from: BrokerIncarnation,
-        notice: (StopStep, i32),
+        step: StopStep,
         log: LogView<'_>,
     ) -> bool {
+        if !self.stop_notices.contains(&(from, step)) {
+            self.stop_notices.push((from, step));
+        }
         let Role::Leader(leader) = &mut self.role else { return false };
-        leader.on_stop_notice(now, lease, from, notice, log)
+        leader.on_stop_notice(now, lease, from, step, log)
+    }
+
+    /// Notes that this broker has stopped its producers, and is about to send its notices.
+    pub fn on_shutdown(&mut self) {
+        self.is_stopping = true;
+        if let Role::Leader(leader) = &mut self.role {
+            leader.on_shutdown();
+        }
     }
 
     /// Returns true if this leader's handover waits for `follower` to flush records.
@@ -608,6 +636,9 @@ impl Replica {
     fn advance_high_watermark(&mut self, log: LogView<'_>) {
         let Role::Leader(leader) = &mut self.role else { return };
         leader.advance_acknowledged_end(log);
+        // Compaction K7: the holes offset was a high watermark once, here or on the replica that it was copied from.
+        let compacted_end = log.bounds.holes.min(log.durable_end);
+        self.committed.high_watermark = self.committed.high_watermark.max(compacted_end);
         if let Some(end) = leader.committable_end(log)
             && end > self.committed.high_watermark
         {
@@ -660,6 +691,10 @@ impl Replica {
         );
         if self.is_disk_hung {
             return Step::Respond(append.rejected(message::AppendError::Storage));
+        }
+        // Stopping G8: a leader that has missed this broker's notice must not add it to the ISR.
+        if self.is_stopping && (!self.is_in_isr || self.applied_epoch < self.epoch) {
+            return Step::Respond(append.rejected(message::AppendError::NotReady));
         }
         let mut may_differ = follower.may_differ_in_holes(append, log);
         if planted!(HolesKeptAcrossUnclean) {

@@ -74,7 +74,7 @@ pub enum Request {
     /// Asks the leader to make the disk space of these logs free without losing a record, for a replica that is near
     /// `--max-disk`.
     ReclaimSpace(Vec<ReclaimPart>),
-    /// Tells a leader that one of its followers is stopping.
+    /// Tells a broker that another replica of its partitions is stopping. Any shard accepts it.
     FollowerStops(StopNotice),
     /// Manages disk space: asks the shard to report its usage or delete old segments, or allows it to append more
     /// bytes.
@@ -119,8 +119,8 @@ pub enum Reply {
     /// For each partition, the offset below which its replicas will be able to free their segments. `None` if this
     /// broker is not the leader.
     ReclaimSpace(Vec<Option<i64>>),
-    /// For each partition of the notice, true if the follower may take its step.
-    FollowerStops(Vec<bool>),
+    /// The partitions of the notice for which the follower may not take its step yet.
+    FollowerStops(Vec<PartitionId>),
     /// The shard's answer to a request about disk space, such as how much it uses or how much it freed by deleting
     /// segments. See [`DiskReply`].
     Disk(DiskReply),
@@ -574,8 +574,8 @@ pub struct StopNotice {
     pub incarnation: wire::protocol::Uuid,
     /// The step that the broker takes once the notice is confirmed.
     pub step: StopStep,
-    /// The partitions, each with the partition epoch that the broker knows.
-    pub partitions: Vec<(PartitionId, i32)>,
+    /// The partitions of which both brokers have a replica.
+    pub partitions: Vec<PartitionId>,
 }
 
 /// One replica's part of [`Request::ReclaimSpace`].

@@ -55,9 +55,9 @@ use log_reset::LogResetter;
 use outgoing::LinkConnector;
 use roles::RoleUpdater;
 pub use stop_notices::STOP_NOTICE_TIMEOUT;
+use stop_notices::StopNotices;
 use wire::protocol::ErrorCode;
 
-use super::context::ShardContext;
 use super::disk::hung_disks::HungDisks;
 use super::message::{Reply, Request, StopNotice};
 use super::partition::Partition;
@@ -81,7 +81,6 @@ pub struct ReplicationStart {
 
 /// Replicates the partitions of one shard, as their leader or as a follower.
 pub struct Replication {
-    context: Rc<ShardContext>,
     config: ReplicationConfig,
     lease: Rc<LeaseState>,
     links: Rc<LinkTable>,
@@ -92,6 +91,7 @@ pub struct Replication {
     connector: Rc<LinkConnector>,
     roles: Rc<RoleUpdater>,
     server: Rc<LinkServer>,
+    stop_notices: StopNotices,
 }
 
 impl Replication {
@@ -115,8 +115,8 @@ impl Replication {
             Rc::new(RoleUpdater::new(dependencies, config.own, &lease, &replicas, &disks, &connector, log_resetter));
         let receiver = LogReceiver::new(dependencies, config.timeouts, &replicas, &roles);
         let server = Rc::new(LinkServer::new(dependencies, config, &links, &liveness, receiver));
-        let context = dependencies.context.clone();
-        Replication { context, config, lease, links, liveness, replicas, isr, disks, connector, roles, server }
+        let stop_notices = StopNotices::new(dependencies, config.own, &replicas);
+        Replication { config, lease, links, liveness, replicas, isr, disks, connector, roles, server, stop_notices }
     }
 
     /// Gives every partition its first role, and starts the periodic tasks. All recovered records must be durable.
@@ -192,14 +192,14 @@ impl Replication {
     }
 
     /// Tells the leaders that this broker is about to take `step`, and waits up to [`STOP_NOTICE_TIMEOUT`] for their
-    /// confirmations. Returns the number of ISRs whose leader has not confirmed.
+    /// confirmations. Returns the number of ISRs whose leader has not confirmed. One shard does this for all.
     pub fn notify_leaders(&self, step: StopStep) -> LocalFuture<'_, usize> {
-        Box::pin(stop_notices::notify_leaders(&self.context, &self.connector, self.config.own, step))
+        Box::pin(self.stop_notices.send(step))
     }
 
-    /// Handles the notice of a stopping follower. Returns for each partition whether the follower may go on.
-    pub(super) async fn on_stop_notice(&self, notice: StopNotice) -> Vec<bool> {
-        self.replicas.on_stop_notice(notice).await
+    /// Handles the notice of a stopping follower. Returns the partitions for which it is not confirmed yet.
+    pub(super) async fn on_stop_notice(&self, notice: StopNotice) -> Vec<PartitionId> {
+        self.stop_notices.receive(notice).await
     }
 
     /// Begins a shutdown: the partitions below their minimum ISR size reject all further batches of producers.

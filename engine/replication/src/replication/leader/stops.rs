@@ -1,4 +1,4 @@
-//! The leader's part in the clean stop of a follower, and in `acks=1` below the minimum ISR size (rules G1 to G6 in
+//! The leader's part in the clean stop of a follower, and in `acks=1` below the minimum ISR size (rules G1 to G9 in
 //! `engine/docs/replication.md`).
 //!
 //! The ISR is *short* if it is below its minimum size, or will be once its stopping followers have left.
@@ -32,10 +32,13 @@ pub(super) struct WriteGuard {
     /// The partition's flag, as of the latest metadata.
     pub has_stale_elr: bool,
     is_short: bool,
-    /// True if a member of the maximal ISR has sent its final notice.
-    has_exiting_member: bool,
+    /// True if a member of the maximal ISR has sent its final notice, or any notice while an expansion is outstanding.
+    /// The expansion may have cleared the flag already.
+    awaits_isr_change: bool,
     /// True if records with `acks=1` depend on the flag.
     wants_flag: bool,
+    /// True if the leader's own broker is stopping.
+    is_leader_stopping: bool,
 }
 
 impl Progress {
@@ -54,11 +57,33 @@ impl Leader {
         if planted!(StoppingFollowerCounts) {
             staying = self.in_isr().count();
         }
-        let is_exiting = |it: &Progress| it.stop_notice.is_some_and(|it| it.step == StopStep::Exiting);
-        let has_exiting_member = self.in_maximal_isr().any(is_exiting);
-        self.guard.has_exiting_member = has_exiting_member;
+        let latest_step = self.in_maximal_isr().filter_map(|it| Some(it.stop_notice?.step)).max();
+        let is_expanding = self.followers.iter().any(|it| it.is_proposed);
+        self.guard.awaits_isr_change = latest_step.is_some_and(|step| step == StopStep::Exiting || is_expanding);
         self.guard.is_short = self.guard.is_enabled && staying + 1 < self.min_isr;
         self.guard.wants_flag &= self.guard.is_short;
+    }
+
+    /// Stores the notice of a follower, unless it has sent that or a later one. Returns the follower's index.
+    pub(in crate::replication) fn note_stop(&mut self, from: BrokerIncarnation, step: StopStep) -> Option<usize> {
+        let at = self.followers.iter().position(|it| it.peer == from)?;
+        if self.followers[at].stop_notice.is_none_or(|it| it.step < step) {
+            self.followers[at].stop_notice = Some(StopNotice { step, target: None, is_confirmed: false });
+            self.update_guard();
+        }
+        Some(at)
+    }
+
+    /// Returns true if `follower` must stay outside the ISR for now (G9). A new member may have missed the notices of
+    /// the present ones, and could lead next.
+    pub(super) fn is_kept_out_by_stop(&self, follower: &Progress) -> bool {
+        self.guard.is_leader_stopping
+            || follower.stop_notice.is_some()
+            || self.in_maximal_isr().any(|it| it.stop_notice.is_some())
+    }
+
+    pub(in crate::replication) fn on_shutdown(&mut self) {
+        self.guard.is_leader_stopping = true;
     }
 
     /// Returns how to treat a batch with `acks` of 1 or -1 (handover H3 and H8, stopping G2 and G6).
@@ -67,7 +92,7 @@ impl Leader {
             WriteMode::Paused
         } else if self.guard.is_short && (acks == -1 || self.has_requested_election) {
             WriteMode::Rejected
-        } else if self.guard.has_exiting_member || self.needs_flag() {
+        } else if self.guard.awaits_isr_change || self.needs_flag() {
             WriteMode::AwaitsController
         } else if self.has_requested_election {
             WriteMode::CommitFirst
@@ -78,7 +103,7 @@ impl Leader {
 
     /// Returns true if batches may be waiting for this leader's state to change.
     pub(in crate::replication) fn is_pausing(&self) -> bool {
-        self.target().is_some() || self.guard.has_exiting_member || self.awaits_flag()
+        self.target().is_some() || self.guard.awaits_isr_change || self.awaits_flag()
     }
 
     pub(in crate::replication) fn needs_flag(&self) -> bool {
@@ -111,18 +136,11 @@ impl Leader {
         now: Instant,
         lease: &LeaderLease,
         from: BrokerIncarnation,
-        (step, partition_epoch): (StopStep, i32),
+        step: StopStep,
         log: LogView<'_>,
     ) -> bool {
-        let is_current = self.partition_epoch >= partition_epoch;
-        let Some(at) = self.followers.iter().position(|it| it.peer == from) else { return is_current };
-        let known = self.followers[at].stop_notice.filter(|it| it.step >= step);
-        let mut notice = known.unwrap_or(StopNotice { step, target: None, is_confirmed: false });
-        self.followers[at].stop_notice = Some(notice);
-        self.update_guard();
-        if !is_current {
-            return false;
-        }
+        let Some(at) = self.note_stop(from, step) else { return true };
+        let mut notice = self.followers[at].stop_notice.expect("the notice has been stored");
         let is_member = self.in_maximal_isr().any(|it| it.peer == from);
         notice.is_confirmed = if is_member && (self.guard.is_short || notice.step == StopStep::Exiting) {
             let target = *notice.target.get_or_insert(log.end);

@@ -142,10 +142,10 @@ impl Replicated {
         &mut self,
         now: Instant,
         from: BrokerIncarnation,
-        notice: (StopStep, i32),
+        step: StopStep,
         log: LogView<'_>,
     ) -> bool {
-        self.replica.on_stop_notice(now, &self.lease.contacts(), from, notice, log)
+        self.replica.on_stop_notice(now, &self.lease.contacts(), from, step, log)
     }
 
     /// Notes the start or the end of a pause of the producers. Returns true for the end.

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use engine_metadata::metadata::elections::LogEndReport;
 use engine_metadata::metadata::partitions::IsrChange;
-use engine_replication::replication::{BrokerIncarnation, LogView};
+use engine_replication::replication::LogView;
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Instant, YieldBudget};
 use wire::protocol::ErrorCode;
@@ -21,7 +21,6 @@ use crate::log::PartitionId;
 use crate::shard::context::{ShardContext, ShutdownStep};
 use crate::shard::coordinator::Coordinators;
 use crate::shard::disk::LogStore;
-use crate::shard::message::StopNotice;
 use crate::shard::partition::Partition;
 use crate::shard::partition::replica_state::{Replicated, view};
 use crate::shard::reports::partitions::PartitionSampler;
@@ -197,17 +196,6 @@ impl LocalReplicas {
         }
     }
 
-    /// Implements [`super::Replication::on_stop_notice`].
-    pub(super) async fn on_stop_notice(&self, notice: StopNotice) -> Vec<bool> {
-        let StopNotice { broker, incarnation, step, partitions } = notice;
-        let from = BrokerIncarnation { broker, incarnation };
-        let confirm = |(id, partition_epoch)| {
-            let now = self.context.io.now();
-            self.with_replica(id, |it, log| it.on_stop_notice(now, from, (step, partition_epoch), log)) == Some(true)
-        };
-        YieldBudget::new(&self.context.io).map(partitions, confirm).await
-    }
-
     pub(super) fn queue_log_end(&self, id: PartitionId, leader_epoch: i32, report: LogEndReport) {
         self.log_ends.borrow_mut().insert(id, (leader_epoch, report));
         self.log_ends_notify.notify();
@@ -242,6 +230,7 @@ impl LocalReplicas {
         let mut targets = Vec::new();
         for id in ids {
             yield_budget.spend(1).await;
+            self.with_replica(id, |replicated, _| replicated.replica_mut().on_shutdown());
             let partitions = self.context.partitions.borrow();
             targets.extend(partitions.get(&id).map(|partition| (id, partition.log.borrow().log_end_offset())));
         }

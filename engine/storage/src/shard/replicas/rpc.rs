@@ -113,7 +113,7 @@ pub(super) enum RpcResponse {
     Append(ErrorCode),
     MirrorProgress(Vec<Option<MirrorProgress>>),
     MirrorOffsets(bool),
-    FollowerStops(Vec<bool>),
+    FollowerStops(Vec<PartitionId>),
 }
 variants!(RpcResponse {
     1 => WriteMarkers(errors),
@@ -131,7 +131,7 @@ variants!(RpcResponse {
     13 => MirrorProgress(progress),
     14 => MirrorOffsets(is_in_use),
     #[since(V4)]
-    15 => FollowerStops(confirmations),
+    15 => FollowerStops(unconfirmed),
 });
 
 impl RpcRequest {
@@ -232,7 +232,7 @@ impl RpcResponse {
             Reply::ListOffsets(offsets) => RpcResponse::ListOffsets(offsets),
             Reply::AcquireFollowerRate => RpcResponse::AcquireFollowerRate,
             Reply::ReclaimSpace(ends) => RpcResponse::ReclaimSpace(ends),
-            Reply::FollowerStops(confirmations) => RpcResponse::FollowerStops(confirmations),
+            Reply::FollowerStops(unconfirmed) => RpcResponse::FollowerStops(unconfirmed),
             Reply::CopyRange(None) => RpcResponse::Rejected(ErrorCode::ReplicaNotAvailable),
             other => unreachable!("expected a reply to an inter-broker request, but got: {other:?}"),
         }
@@ -255,7 +255,7 @@ impl RpcResponse {
             RpcResponse::ListOffsets(offsets) => Reply::ListOffsets(offsets),
             RpcResponse::AcquireFollowerRate => Reply::AcquireFollowerRate,
             RpcResponse::ReclaimSpace(ends) => Reply::ReclaimSpace(ends),
-            RpcResponse::FollowerStops(confirmations) => Reply::FollowerStops(confirmations),
+            RpcResponse::FollowerStops(unconfirmed) => Reply::FollowerStops(unconfirmed),
             RpcResponse::CopyRange(chunks) => Reply::CopyRange(Some(chunks)),
         }
     }

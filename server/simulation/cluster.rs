@@ -37,7 +37,7 @@ use engine_storage::shard::partition::probe::ReplicaProbe;
 pub(crate) const PORT: u16 = 9092;
 pub(crate) const DATA_DIR: &str = "/data";
 /// The available data directories, each on its own disk.
-const DATA_DIRS: [&str; 3] = [DATA_DIR, "/data-2", "/data-3"];
+pub(crate) const DATA_DIRS: [&str; 3] = [DATA_DIR, "/data-2", "/data-3"];
 /// The separate journal directory, its replacement after a lost disk, and its copy.
 const JOURNAL_DIRS: [&str; 3] = ["/journal", "/journal-2", "/journal-3"];
 const DISK_BYTES: u64 = 1 << 40;

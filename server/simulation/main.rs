@@ -69,13 +69,18 @@ use tracing_subscriber::fmt::time::FormatTime;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Producers and consumers.
-const RECORDS: WorkloadSpec =
-    WorkloadSpec { run_seed: seed::run_seed, min_acknowledged: seed::MIN_ACKNOWLEDGED, injects: any_fault };
+const RECORDS: WorkloadSpec = WorkloadSpec {
+    run_seed: seed::run_seed,
+    min_acknowledged: seed::MIN_ACKNOWLEDGED,
+    injects: any_fault,
+    situations: &[],
+};
 /// Groups and transactions.
 const COORDINATORS: WorkloadSpec = WorkloadSpec {
     run_seed: coordinators::run_seed,
     min_acknowledged: coordinators::MIN_ACKNOWLEDGED,
     injects: any_but_corruption,
+    situations: &[],
 };
 /// A share group.
 const SHARING: WorkloadSpec = WorkloadSpec {
@@ -83,6 +88,7 @@ const SHARING: WorkloadSpec = WorkloadSpec {
     min_acknowledged: replicated::sharing::single_node::MIN_ACCEPTED,
     // The checker measures lock durations.
     injects: |class| any_but_corruption(class) && class != FaultClass::ClockJump,
+    situations: &[],
 };
 
 /// A cluster of three brokers.
@@ -90,6 +96,7 @@ const THREE_BROKERS: WorkloadSpec = WorkloadSpec {
     run_seed: replicated::run_three_brokers,
     min_acknowledged: replicated::MIN_ACKNOWLEDGED,
     injects: any_but_corruption,
+    situations: &[replicated::OUTAGE_READS],
 };
 /// A cluster of five brokers.
 const FIVE_BROKERS: WorkloadSpec = WorkloadSpec { run_seed: replicated::run_five_brokers, ..THREE_BROKERS };
@@ -97,6 +104,7 @@ const FIVE_BROKERS: WorkloadSpec = WorkloadSpec { run_seed: replicated::run_five
 const REPAIRS: WorkloadSpec = WorkloadSpec {
     run_seed: replicated::run_corruption,
     injects: |class| class == FaultClass::BitFlip,
+    situations: &[],
     ..THREE_BROKERS
 };
 /// A compacted partition whose replicas are reassigned and crash.
@@ -104,6 +112,7 @@ const COMPACTED: WorkloadSpec = WorkloadSpec {
     run_seed: replicated::compacted::run_seed,
     min_acknowledged: 100,
     injects: |class| class == FaultClass::Kill,
+    situations: &[],
 };
 /// Disaster recovery in which one of three voters is forced to continue standalone.
 const UNSAFE_RECOVERY: WorkloadSpec = WorkloadSpec { run_seed: replicated::unsafe_recovery::run_seed, ..COMPACTED };
@@ -112,12 +121,14 @@ const MOVING_COORDINATORS: WorkloadSpec = WorkloadSpec {
     run_seed: replicated::run_coordinators,
     min_acknowledged: replicated::MIN_IN_TRANSACTIONS,
     injects: any_but_corruption,
+    situations: &[replicated::OUTAGE_COMMITS],
 };
 
 /// Drains, decommissions, rebalances and changes of the replica count on five brokers.
 const OPERATIONS: WorkloadSpec = WorkloadSpec {
     run_seed: replicated::operations::run_seed,
     injects: |class| any_but_corruption(class) && !matches!(class, FaultClass::NoDescriptors | FaultClass::NoMemory),
+    situations: &[],
     ..MOVING_COORDINATORS
 };
 
@@ -126,6 +137,7 @@ const TIERED: WorkloadSpec = WorkloadSpec {
     run_seed: replicated::tiered::run_seed,
     min_acknowledged: replicated::MIN_IN_TRANSACTIONS,
     injects: any_but_corruption,
+    situations: &[],
 };
 
 /// A single node with tiered storage and a faulty store.
@@ -136,16 +148,19 @@ const COMBINED: WorkloadSpec = WorkloadSpec {
     run_seed: replicated::combined::run_seed,
     min_acknowledged: replicated::combined::MIN_ACKNOWLEDGED,
     injects: any_but_corruption,
+    situations: &replicated::combined::relaxed::SITUATIONS,
 };
 
 /// The combined workload on a cluster that is mirrored, and after a promotion or a failover on its mirror.
-const MIRRORED: WorkloadSpec = WorkloadSpec { run_seed: replicated::combined::mirrored::run_seed, ..COMBINED };
+const MIRRORED: WorkloadSpec =
+    WorkloadSpec { run_seed: replicated::combined::mirrored::run_seed, situations: &[], ..COMBINED };
 
 /// A mirror whose source is restored, rebuilt or cut off, with full disks, `--max-disk` and a return to the source.
 const MIRROR_DISASTERS: WorkloadSpec = WorkloadSpec {
     run_seed: replicated::mirrored::disasters::run_seed,
     min_acknowledged: replicated::mirrored::disasters::MIN_RECORDS,
     injects: |_| false,
+    situations: &[],
 };
 
 /// The schema registries of three brokers.
@@ -153,6 +168,7 @@ const SCHEMAS: WorkloadSpec = WorkloadSpec {
     run_seed: replicated::schemas::run_seed,
     min_acknowledged: replicated::schemas::MIN_REGISTERED,
     injects: any_but_corruption,
+    situations: &[],
 };
 
 /// One sick node in a cluster with default settings, judged by latency and progress too.
@@ -160,14 +176,34 @@ const GRAY: WorkloadSpec = WorkloadSpec {
     run_seed: replicated::gray::run_seed,
     min_acknowledged: 1_000,
     injects: |class| matches!(class, FaultClass::Pause | FaultClass::PowerLoss),
+    situations: &[],
 };
 
 /// Planned moves only, with slow followers and narrow links. No record may be lost or repeated.
-const PLANNED_MOVES: WorkloadSpec =
-    WorkloadSpec { run_seed: replicated::gray::planned_moves::run_seed, min_acknowledged: 1_000, injects: |_| false };
+const PLANNED_MOVES: WorkloadSpec = WorkloadSpec {
+    run_seed: replicated::gray::planned_moves::run_seed,
+    min_acknowledged: 1_000,
+    injects: |_| false,
+    situations: &[],
+};
+
+/// Clean stops of any nodes in any order. No record may be lost or repeated.
+const CLEAN_STOPS: WorkloadSpec = WorkloadSpec {
+    run_seed: replicated::gray::clean_stops::run_seed,
+    min_acknowledged: 200,
+    injects: |_| false,
+    situations: replicated::gray::clean_stops::SITUATIONS,
+};
+/// Clean restarts of a single node.
+const CLEAN_RESTARTS: WorkloadSpec = WorkloadSpec {
+    run_seed: replicated::gray::clean_stops::run_single_node,
+    situations: replicated::gray::clean_stops::NODE_SITUATIONS,
+    ..CLEAN_STOPS
+};
 
 /// The combined workload on a single node.
-const COMBINED_NODE: WorkloadSpec = WorkloadSpec { run_seed: replicated::combined::run_single_node, ..COMBINED };
+const COMBINED_NODE: WorkloadSpec =
+    WorkloadSpec { run_seed: replicated::combined::run_single_node, situations: &[], ..COMBINED };
 
 /// Disaster recovery of a cluster with tiered storage.
 const TIERED_UNSAFE_RECOVERY: WorkloadSpec =
@@ -258,6 +294,7 @@ seeded_tests!(mod node_seeds {
     groups_and_transactions_stay_consistent: COORDINATORS, 30;
     one_node_combines_features: COMBINED_NODE, 2;
     tiered_node_survives_store_faults: TIERED_NODE, 6;
+    restarts_repeat_nothing: CLEAN_RESTARTS, 8;
     share_group_keeps_locks_and_limits: SHARING, 8;
     records_are_kept_over_sasl: RECORDS_OVER_SASL, 8;
     coordinators_stay_consistent_over_sasl: COORDINATORS_OVER_SASL, 4;
@@ -271,6 +308,7 @@ seeded_tests!(mod cluster_seeds {
     registries_never_give_an_id_two_schemas: SCHEMAS, 3;
     gray_faults_delay_no_producer: GRAY, 3;
     planned_moves_lose_and_repeat_nothing: PLANNED_MOVES, 8;
+    clean_stops_lose_and_repeat_nothing: CLEAN_STOPS, 12;
     corruption_on_one_replica_is_repaired: REPAIRS, 2;
     compacted_replicas_converge: COMPACTED, 6;
     cluster_recovers_after_force_standalone: UNSAFE_RECOVERY, 4;

@@ -220,6 +220,17 @@ fn planted_bugs_of_planned_moves_are_found_by_scenarios() {
 }
 
 #[test]
+fn planted_bugs_of_stops_and_elections_are_found_by_scenarios() {
+    use crate::replicated::gray::{clean_stops, newest_log};
+    assert_detected(&[
+        (Bug::UncleanTakesFirst, newest_log::elect_unclean_among_two, "an older log has won"),
+        (Bug::ForcedElectionAsksNobody, newest_log::force_election_beside_lagging_nominee, "an older log has won"),
+        (Bug::StoppingFollowerCounts, clean_stops::restart_needed_follower, "has repeated records"),
+        (Bug::AcksOneWithoutFlag, clean_stops::stop_followers_and_then_leader, "has lost offset"),
+    ]);
+}
+
+#[test]
 fn planted_bugs_of_relaxed_topics_are_found_by_scenarios() {
     use crate::replicated::gray::relaxed;
     assert_detected(&[

@@ -18,6 +18,7 @@ mod load;
 pub(crate) mod mirrored;
 mod nemesis;
 pub(crate) mod operations;
+mod outage_check;
 mod outages;
 mod rolling;
 mod router;
@@ -27,7 +28,6 @@ pub(crate) mod schemas;
 mod scripted;
 pub(crate) mod sharing;
 pub(crate) mod slots;
-mod small_faults;
 mod stalls;
 pub(crate) mod subscriptions;
 pub(crate) mod tiered;
@@ -50,6 +50,7 @@ use engine_runtime::io::sim::{Faults, World};
 use known::Topic;
 use load::Clients;
 use nemesis::Nemesis;
+pub(crate) use nemesis::{OUTAGE_COMMITS, OUTAGE_READS};
 pub(crate) use router::Router;
 #[cfg(feature = "planted")]
 pub(crate) use scenarios::{commit_empty_txn_at_isolated_coordinator, resume_deposed_coordinator};
@@ -103,6 +104,14 @@ fn run_seed(seed: u64, count: usize, has_coordinators: bool, mut tiering: Option
     let factors = if count == 1 { (1, 1) } else { factors };
     let clients = Clients::new(seed, addresses(&cluster), topics, factors, &mut rng);
     clients.is_risky_relaxed.set(seed % 7 < 3);
+    if count > 1 {
+        // The checker of share groups counts on the default session time.
+        let timing = if has_coordinators { &gray::KAFKA_TIMING[..1] } else { gray::KAFKA_TIMING };
+        for (name, value) in *rng.pick(&[&[], &[], &timing[..1], timing]) {
+            cluster.brokers().iter().for_each(|broker| broker.set_setting(name, Some(value)));
+        }
+        clients.min_insync.set(*rng.pick(&[1, 2, 2, factors.1]));
+    }
     let mut nemesis = Nemesis::new(&cluster, &clients, rng);
     nemesis.builds = versions::Builds::new(seed, seed % 4 == 1 && tiering.is_none());
     tiering.iter().for_each(|tiering| tiering.attach(&cluster, &clients));
@@ -127,6 +136,9 @@ fn run_seed(seed: u64, count: usize, has_coordinators: bool, mut tiering: Option
         assert!(nemesis.faults < 20 * MIN_FAULTS, "nothing is acknowledged any more: {}", nemesis.describe_state());
     }
     tiering.iter().for_each(tiered::Tiering::heal);
+    if count > 1 {
+        nemesis.keep_replica_away(has_coordinators);
+    }
     nemesis.quiesce();
     tiering.iter().for_each(|tiering| tiering.wait_for_uploads(&cluster));
     sweep(&cluster, &clients);

@@ -12,7 +12,6 @@ use engine_runtime::io::sim::{Coverage, FaultClass};
 
 use crate::ledger::LossCause;
 use crate::replicated::combined::features::PairCoverage;
-use crate::replicated::combined::relaxed::SITUATIONS;
 use crate::seed::Outcome;
 
 /// Describes a seeded workload.
@@ -24,6 +23,8 @@ pub(crate) struct WorkloadSpec {
     pub(crate) min_acknowledged: u64,
     /// Returns true for the fault classes that many seeds must trigger.
     pub(crate) injects: fn(FaultClass) -> bool,
+    /// The entries of the tally that many seeds must reach.
+    pub(crate) situations: &'static [&'static str],
 }
 
 /// Returns true for the faults that a seed can choose. Only the injection tests use planned faults.
@@ -174,8 +175,8 @@ impl Report {
         let too_many = (excused * 50 > self.acknowledged && all_classes)
             .then(|| format!("too many lost records are attributed to injected corruption: {excused}"));
         let pairs = self.pairs.iter().filter(|_| self.seeds >= SEEDS_FOR_PAIRS).flat_map(PairCoverage::missing);
-        let situations = SITUATIONS.into_iter().filter(|_| all_classes && self.pairs.is_some());
-        let unreached = situations.filter(|name| !self.tally.contains_key(name)).map(|name| format!("no {name}"));
+        let situations = self.kind.situations.iter().filter(|_| all_classes);
+        let unreached = situations.filter(|name| !self.tally.contains_key(*name)).map(|name| format!("no {name}"));
         failed.chain(missing).chain(unreached).chain(pairs).chain(too_many).collect()
     }
 }

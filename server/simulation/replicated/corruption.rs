@@ -139,6 +139,8 @@ fn truncation_first_repairs_earlier_corruption() {
                 load::produce_request(partition_id, load::batch_of(&router.io, &[(0, None)], (-1, -1, -1), false));
             router.request(2, ProduceRequest { acks: 1, ..request }, 11).await.map(drop)
         });
+        // The partition now waits for its leader. An unclean election takes the ELR member, and is recorded as clean.
+        client.set_config(TOPIC_RESOURCE, "kept", "unclean.leader.election.enable", "true");
         cluster.world.stop(old.broker);
         assert!(cluster.world.run_until(ms(30_000), || !old.is_running()), "the broker did not stop");
         let (path, _) = cluster

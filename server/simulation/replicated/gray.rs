@@ -10,12 +10,16 @@
 //! | [`healthy`] | Clusters in which no node may be named |
 //! | [`rejoining`] | The copy and the return of a restarted broker |
 //! | [`planned_moves`] | Changes of leaders and replicas, which must neither lose nor repeat a record |
+//! | [`clean_stops`] | Stops of any nodes in any order, which must neither lose nor repeat a record |
+//! | [`newest_log`] | Stuck followers in a handover, and forced, unclean and post-restore elections |
 //! | [`relaxed`] | Early acknowledgements, their window, and the elections after crashes |
 
+pub(crate) mod clean_stops;
 mod degraded;
 mod fault;
 mod healthy;
 mod latency;
+pub(crate) mod newest_log;
 pub(crate) mod planned_moves;
 mod producer;
 mod rejoining;
@@ -28,7 +32,7 @@ use std::time::Duration;
 
 pub(super) use self::fault::GrayFault;
 pub(crate) use self::latency::run_seed;
-pub(super) use self::rig::verdicts;
+pub(super) use self::rig::{KAFKA_TIMING, verdicts};
 use crate::report::panic_message;
 
 fn seconds(count: u64) -> Duration {

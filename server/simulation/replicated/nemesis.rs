@@ -12,8 +12,10 @@ use engine_runtime::io::sim::{CrashKind, Faults};
 use testkit::TestRng;
 
 use super::gray::{GrayFault, verdicts};
+use super::known::Topic;
 use super::load::{self, Clients};
 use super::ms;
+use super::outage_check::{newest_image, read_committed_records};
 use super::scripted::BROKER_RESOURCE;
 use super::versions::Builds;
 use crate::cluster::{Broker, Cluster};
@@ -21,6 +23,17 @@ use crate::cluster::{Broker, Cluster};
 const STALL_STREAM: u64 = 0x7374_616c;
 /// The longest rest of a verdict that the operator waits for. Relapses extend a verdict to half an hour.
 const MAX_AWAITED_VERDICT: Duration = Duration::from_secs(60);
+
+/// The name of a situation in the tally.
+pub(crate) const OUTAGE_READS: &str = "outages with reads below the minimum ISR";
+/// The name of a situation in the tally.
+pub(crate) const OUTAGE_COMMITS: &str = "outages with commits of groups";
+
+pub(super) fn shuffle<T>(rng: &mut TestRng, items: &mut [T]) {
+    for end in (1..items.len()).rev() {
+        items.swap(end, rng.between(0, end as u64) as usize);
+    }
+}
 
 pub(super) struct Nemesis<'a> {
     cluster: &'a Cluster,
@@ -191,7 +204,7 @@ impl<'a> Nemesis<'a> {
         let mut brokers = Vec::from_iter(self.cluster.brokers());
         self.slow_down_disks();
         self.run_for(900);
-        self.shuffle(&mut brokers);
+        shuffle(&mut self.rng, &mut brokers);
         let (name, victims) = match self.rng.below(8) {
             0 => ("slow disks", 0),
             1 => {
@@ -212,7 +225,7 @@ impl<'a> Nemesis<'a> {
         self.faults += 1;
         self.run_for(500);
         self.heal();
-        self.shuffle(&mut brokers);
+        shuffle(&mut self.rng, &mut brokers);
         for (index, broker) in brokers.iter().enumerate().filter(|(_, broker)| !broker.is_running()) {
             let is_late = index + 1 == brokers.len() && self.rng.one_in(2);
             self.run_for(if is_late { 8_000 } else { 300 });
@@ -235,9 +248,50 @@ impl<'a> Nemesis<'a> {
         }
     }
 
-    fn shuffle(&mut self, brokers: &mut [&Broker]) {
-        for end in (1..brokers.len()).rev() {
-            brokers.swap(end, self.rng.between(0, end as u64) as usize);
+    /// Ends all other faults, and kills or stops one broker for as long as the checks take. Consumers must read on, and
+    /// if the workload `has_groups`, their members must commit while `__consumer_offsets` can.
+    pub(super) fn keep_replica_away(&mut self, has_groups: bool) {
+        self.stop_random_faults();
+        // An earlier fault can still stop a broker several seconds later.
+        self.heal();
+        self.cluster.world.run_for(ms(6_000));
+        if !self.wait_until_in_sync() {
+            return;
+        }
+        let ids = self.clients.partition_ids().into_iter().filter(|id| id.0 == Topic::Kept);
+        let ends = Vec::from_iter(ids.map(|id| (id.0.name(), id.1, self.clients.known.borrow().end(id))));
+        // The followers learn the high watermark with the next append or tick.
+        self.cluster.world.run_for(ms(1_000));
+        let absent = self.rng.pick(self.cluster.brokers());
+        let voters = newest_image(self.cluster).voters.clone();
+        if voters.len() < 3 && voters.contains_key(&absent.node_id) {
+            return;
+        }
+        tracing::info!(absent = absent.node_id, "injecting fault: a replica stays away");
+        if self.rng.one_in(2) {
+            self.cluster.world.stop(absent.broker);
+        } else {
+            self.cluster.world.crash(absent.broker, CrashKind::Kill);
+            self.crashes += 1;
+        }
+        // The operator may have changed the voters meanwhile, so that the rest has no quorum.
+        let is_out = || !absent.is_running() && newest_image(self.cluster).is_fenced(absent.node_id);
+        if !self.cluster.world.run_until(ms(30_000), is_out) {
+            return;
+        }
+        self.cluster.world.run_for(ms(1_000));
+        if read_committed_records(self.cluster, ends.into_iter()) > 0 {
+            *self.tally.entry(OUTAGE_READS).or_default() += 1;
+        }
+        let image = newest_image(self.cluster);
+        let can_commit = image.topic("__consumer_offsets").is_some_and(|topic| {
+            topic.partitions.iter().all(|it| it.isr.len() >= it.effective_min_isr(image.min_insync_replicas(topic)))
+        });
+        if has_groups && can_commit {
+            let commits = || self.clients.members.groups.borrow().counts().0;
+            let before = commits();
+            assert!(self.cluster.world.run_until(ms(30_000), || commits() > before), "no group commits in an outage");
+            *self.tally.entry(OUTAGE_COMMITS).or_default() += 1;
         }
     }
 

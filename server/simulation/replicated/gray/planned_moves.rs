@@ -27,9 +27,9 @@ use crate::report::PLANNED_MOVES;
 use crate::seed::Outcome;
 
 /// The topic of the producer with `acks=1`.
-const LEADER_ONLY: &str = "acks-1";
+pub(super) const LEADER_ONLY: &str = "acks-1";
 /// The topic of the producer with `acks=all`, beside those of the rig.
-const ALL: &str = "acks-all";
+pub(super) const ALL: &str = "acks-all";
 /// 100 kB/s, as much as [`NARROW_UPLINK`] can carry to 1.25 followers.
 const TRAFFIC: Traffic = Traffic { records_per_second: 50, record_bytes: 2_000 };
 const NARROW_UPLINK: GrayFault = GrayFault::Uplink(125);
@@ -38,7 +38,12 @@ const MOVES_PER_SEED: u64 = 10;
 impl Rig {
     /// Creates [`LEADER_ONLY`] and [`ALL`] with the same replicas, and starts their producers.
     fn start_moving_load(&mut self, assignment: &[Vec<i32>]) {
-        for (topic, acks, traffic) in [(LEADER_ONLY, 1, TRAFFIC), (ALL, -1, Traffic { record_bytes: 20, ..TRAFFIC })] {
+        self.start_both_producers(assignment, [TRAFFIC, Traffic { record_bytes: 20, ..TRAFFIC }]);
+    }
+
+    /// Like [`Rig::start_moving_load`], with the given traffic for `acks=1` and for `acks=all`.
+    pub(super) fn start_both_producers(&mut self, assignment: &[Vec<i32>], [leader_only, all]: [Traffic; 2]) {
+        for (topic, acks, traffic) in [(LEADER_ONLY, 1, leader_only), (ALL, -1, all)] {
             self.create_topic(topic, assignment);
             self.producers.push(Producer::start(&self.cluster, topic, assignment.len(), traffic, acks));
         }
@@ -93,10 +98,7 @@ impl Rig {
     pub(super) fn finish_exactly_once(&mut self) {
         self.end_faults();
         self.wait_until_settled();
-        self.finish();
-        for producer in &self.producers {
-            assert_eq!(producer.repeated_records(), 0, "{} has repeated records", producer.topic);
-        }
+        self.finish_without_duplicates();
         assert_eq!(ForcedElectionReason::ALL.map(|reason| self.forced_elections(reason)), [0; 3], "forced elections");
     }
 }

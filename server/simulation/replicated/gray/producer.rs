@@ -23,7 +23,6 @@ use crate::cluster::Cluster;
 use crate::connection::{ConnectionLost, ResponseFrame};
 use crate::replicated::{Router, addresses, load, ms};
 
-const REQUEST_TIMEOUT_MS: u64 = 15_000;
 const RETRY_BACKOFF: Duration = Duration::from_millis(100);
 /// How often librdkafka requests metadata while a leader is unresponsive.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -53,6 +52,8 @@ struct Sample {
 
 pub(super) struct Producer {
     pub topic: &'static str,
+    /// The time limit of a request, for the producer and for the broker.
+    pub timeout_ms: Cell<u64>,
     io: Io,
     traffic: Traffic,
     acks: i16,
@@ -81,6 +82,7 @@ impl Producer {
         let io = cluster.world.io(cluster.clients, 0);
         let producer = Rc::new(Producer {
             topic,
+            timeout_ms: Cell::new(15_000),
             io: io.clone(),
             traffic,
             acks,
@@ -185,9 +187,9 @@ impl Producer {
     }
 
     async fn send_to(self: Rc<Self>, broker: i32, mut router: Router) {
-        router.timeout_ms = REQUEST_TIMEOUT_MS;
         loop {
             let mut sent = self.senders[&broker].wait_until(|| self.take_batches(broker)).await;
+            router.timeout_ms = self.timeout_ms.get();
             let request = self.build_request(&sent);
             if let Ok(reply) = router.request(broker, request, 11).await {
                 self.remove_acknowledged(&reply, &mut sent);
@@ -229,7 +231,7 @@ impl Producer {
         }
         ProduceRequest {
             acks: self.acks,
-            timeout_ms: REQUEST_TIMEOUT_MS as i32,
+            timeout_ms: self.timeout_ms.get() as i32,
             topic_data: [data].into(),
             ..Default::default()
         }
@@ -262,6 +264,12 @@ impl Producer {
             }
         }
         records
+    }
+
+    /// Returns the offset after the last acknowledged record, by partition.
+    pub(super) fn acknowledged_ends(&self) -> BTreeMap<i32, i64> {
+        let end = |records: &BTreeSet<(i64, u64)>| records.last().map_or(0, |(offset, _)| offset + 1);
+        self.acknowledged_records().iter().map(|(partition, records)| (*partition, end(records))).collect()
     }
 
     /// Returns the number of offsets that were never acknowledged, although a later one was. Each has the first copy of

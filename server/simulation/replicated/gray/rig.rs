@@ -26,6 +26,7 @@ use super::{GrayFault, seconds};
 use crate::clients::error;
 use crate::cluster::{Broker, BrokerOptions, Cluster};
 use crate::connection::ConnectionLost;
+use crate::replicated::outage_check::newest_image;
 use crate::replicated::scripted::BROKER_RESOURCE;
 use crate::replicated::{Router, addresses, cluster_of, load, ms};
 use crate::seed::Outcome;
@@ -34,6 +35,12 @@ use crate::seed::Outcome;
 pub(super) const FOLLOWED: &str = "followed";
 pub(super) const HEALTHY_DISK: DiskProfile = DiskProfile::FAST_CLOUD;
 pub(super) const ROLES: [Role; 3] = [Role::Follower, Role::Leader, Role::Controller];
+/// Kafka's defaults for the settings that decide how soon a replica counts as gone. The lag time comes first.
+pub(crate) const KAFKA_TIMING: &[(&str, &str)] = &[
+    ("replica.lag.time.max.ms", "30000"),
+    ("broker.session.timeout.ms", "9000"),
+    ("broker.heartbeat.interval.ms", "2000"),
+];
 const OBSERVATION_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The role of the sick broker before its fault.
@@ -60,7 +67,14 @@ pub(super) enum Policy {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Setup {
     pub seed: u64,
+    /// With one node, the rig has a single node and not a cluster.
     pub nodes: i32,
+    /// The first nodes are the voters.
+    pub voters: i32,
+    /// Further settings of every node.
+    pub settings: &'static [(&'static str, &'static str)],
+    /// The topics' `min.insync.replicas`, if it is not the default.
+    pub min_isr: Option<&'static str>,
     pub role: Role,
     pub policy: Policy,
     pub shards: usize,
@@ -80,6 +94,9 @@ impl Setup {
         Setup {
             seed: crate::env_number("SEED").unwrap_or(1),
             nodes,
+            voters: 3,
+            settings: &[],
+            min_isr: None,
             role,
             policy: Policy::Usual,
             shards: 1,
@@ -159,11 +176,14 @@ impl Rig {
             data_dirs: 1,
         };
         let cluster = cluster_of(World::new(setup.seed, Faults::none()), vec![options; setup.nodes as usize]);
-        cluster.form_cluster(3);
+        if setup.nodes > 1 {
+            cluster.form_cluster(setup.voters as usize);
+        }
         for broker in cluster.brokers() {
             let rack = ["a", "b", "c"][broker.node_id as usize % 3];
             broker.set_setting("broker.rack", setup.has_racks.then_some(rack));
             broker.set_setting("replica.lag.time.max.ms", setup.max_lag_ms);
+            setup.settings.iter().for_each(|(name, value)| broker.set_setting(name, Some(value)));
             broker.set_setting(MAX_VERSION, (setup.policy == Policy::LevelOne).then_some("1"));
             cluster.world.set_disk_profile(broker.broker, HEALTHY_DISK);
             broker.start(setup.shards, false);
@@ -229,8 +249,9 @@ impl Rig {
         for (partition_index, replicas) in (0..).zip(assignment) {
             topic.assignments.push(CreatableReplicaAssignment { partition_index, broker_ids: replicas.clone() });
         }
-        if self.setup.policy == Policy::MinimumOfThree {
-            topic.configs.push(CreatableTopicConfig { name: "min.insync.replicas".into(), value: Some("3".into()) });
+        let min_isr = if self.setup.policy == Policy::MinimumOfThree { Some("3") } else { self.setup.min_isr };
+        if let Some(min) = min_isr {
+            topic.configs.push(CreatableTopicConfig { name: "min.insync.replicas".into(), value: Some(min.into()) });
         }
         let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: 2_500, validate_only: false };
         self.retry("create a topic", async move |router| {
@@ -284,15 +305,15 @@ impl Rig {
 
     pub(super) fn controller(&self) -> Option<i32> {
         let is_active = |broker: &&Broker| {
-            broker.is_running() && broker.stats().iter().any(|core| core.replication.is_controller.get() == 1)
+            let is_controller = broker.stats().iter().any(|core| core.replication.is_controller.get() == 1);
+            broker.is_running() && (is_controller || self.setup.nodes == 1)
         };
         self.cluster.brokers().iter().find(is_active).map(|broker| broker.node_id)
     }
 
     /// Returns the newest metadata that a running broker has.
     pub(super) fn image(&self) -> Arc<MetadataImage> {
-        let images = self.cluster.brokers().iter().filter_map(Broker::image);
-        images.max_by_key(|image| image.offset).expect("a broker is running")
+        newest_image(&self.cluster)
     }
 
     /// Returns the verdicts that the healthy brokers report.

@@ -1,6 +1,5 @@
 //! One test for each way to replace a running leader, and for each way in which a handover can fail.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use engine_metadata::metadata::operations::Goal;
@@ -9,7 +8,6 @@ use engine_runtime::io::{Class, Instant};
 use engine_runtime::stats::ForcedElectionReason;
 use testkit::{CapturedLog, TestRng};
 
-use super::super::producer::Producer;
 use super::super::rig::{Policy, Rig, Role, Setup};
 use super::super::{GrayFault, seconds};
 use super::{ALL, LEADER_ONLY, NARROW_UPLINK};
@@ -42,9 +40,9 @@ fn patient_setup() -> Setup {
     Setup { policy: Policy::SettingOff, max_lag_ms: Some("600000"), ..Setup::new(3, Role::Leader) }
 }
 
-/// Starts a cluster in which the only follower receives nothing.
+/// Starts a cluster in which the only follower receives nothing, and the minimum ISR needs that follower.
 fn start_stuck() -> (Rig, [i32; 3]) {
-    let (mut rig, brokers) = start_with(patient_setup(), 2);
+    let (mut rig, brokers) = start_with(Setup { min_isr: Some("2"), ..patient_setup() }, 2);
     rig.inject(GrayFault::NoLinkTo, brokers[0], &[brokers[1]]);
     // The link closes meanwhile, and the controller stops treating the brokers as returning ones.
     rig.run_for(seconds(7));
@@ -64,10 +62,6 @@ fn finish_after_replacement(mut rig: Rig, leader: i32) {
 fn start_drain(rig: &mut Rig, node: i32) {
     rig.start_operation(Goal::Drain { node });
     rig.wait_for("the nomination", seconds(2), Rig::has_handovers);
-}
-
-fn leader_only_producer(rig: &Rig) -> Rc<Producer> {
-    rig.producers.iter().find(|it| it.topic == LEADER_ONLY).expect("the producer has started").clone()
 }
 
 pub(crate) fn remove_slow_follower() {
@@ -200,6 +194,7 @@ fn a_healthy_handover_takes_less_than_50_ms_on_a_cloud_disk() {
 #[test]
 #[ignore = "long"]
 fn a_leader_whose_disk_hangs_in_a_handover_is_replaced() {
+    let log = CapturedLog::start();
     for max_lag_ms in [None, Some("600000")] {
         let (mut rig, [leader, ..]) = start_with(Setup { max_lag_ms, ..Setup::new(3, Role::Leader) }, 3);
         rig.begin_fault(GrayFault::FrozenDisk(25_000));
@@ -207,26 +202,27 @@ fn a_leader_whose_disk_hangs_in_a_handover_is_replaced() {
         start_drain(&mut rig, leader);
         wait_until_replaced(&mut rig, leader, seconds(19));
         rig.run_for(seconds(25));
+        // With the default lag time, the leader requests a successor before the controller's timeout.
+        assert_eq!(rig.forced_elections(ForcedElectionReason::NoProgress), max_lag_ms.map_or(0, |_| 2));
         rig.finish();
     }
+    log.assert_lines(1, &["WARN", "forced the election", "partitions=2", "no_progress"]);
 }
 
 #[test]
 #[ignore = "long"]
-fn a_forced_election_is_counted_and_its_loss_is_reported() {
+fn a_deposed_leader_reports_its_loss() {
     let log = CapturedLog::start();
     let (mut rig, [leader, successor, _]) = start_stuck();
     start_drain(&mut rig, leader);
     rig.run_for(seconds(1));
     let waiting = |id| rig.broker(leader).stats()[0].replication.peer(id).waiting_handovers.get();
     assert_eq!(waiting(successor), 2);
-    let duration = wait_until_replaced(&mut rig, leader, seconds(19));
-    assert!(duration > seconds(13), "the election was forced after {duration:?}");
+    rig.cluster.world.pause(rig.broker(leader).broker, seconds(5));
+    wait_until_replaced(&mut rig, leader, seconds(5));
     rig.end_faults();
-    rig.run_for(seconds(8));
-    assert_eq!(rig.forced_elections(ForcedElectionReason::NoProgress), 2);
-    log.assert_lines(1, &["WARN", "forced the election", "partitions=2", "no_progress"]);
-    let lost = format!("records={} ", leader_only_producer(&rig).overwritten_records());
+    rig.run_for(seconds(12));
+    let lost = format!("records={} ", rig.producer(LEADER_ONLY).overwritten_records());
     log.assert_lines(1, &["WARN", "acknowledged as the leader", LEADER_ONLY, &lost]);
     log.assert_lines(0, &["acknowledged as the leader", ALL]);
 }
@@ -249,8 +245,7 @@ fn a_preferred_election_without_progress_is_cancelled() {
     let (mut rig, [leader, second, _]) = start_stuck();
     rig.reassign(0, Some(&[second, leader]));
     rig.elect_preferred();
-    assert!(rig.has_handovers());
-    rig.wait_for("the cancellation", seconds(11), |rig| !rig.has_handovers());
+    assert!(!rig.has_handovers());
     assert_eq!(rig.state(LEADER_ONLY).leader, leader);
     wait_for_writes(&mut rig, seconds(1));
     rig.finish();
@@ -259,7 +254,7 @@ fn a_preferred_election_without_progress_is_cancelled() {
 /// Waits until the producer with `acks=1` has delivered the records that are due now.
 fn wait_for_writes(rig: &mut Rig, limit: Duration) {
     let now: Instant = rig.now();
-    rig.wait_for("the next write", limit, |rig| leader_only_producer(rig).has_delivered_until(now));
+    rig.wait_for("the next write", limit, |rig| rig.producer(LEADER_ONLY).has_delivered_until(now));
 }
 
 #[test]
@@ -366,7 +361,7 @@ fn the_last_broker_acknowledges_nothing_once_it_is_stopping() {
     let signalled_at = rig.run_for(ms(100)).end;
     rig.cluster.world.stop(rig.broker(last).broker);
     assert!(rig.cluster.world.run_until(seconds(30), || !rig.broker(last).is_running()));
-    assert!(!leader_only_producer(&rig).has_delivered_until(signalled_at + ms(200)));
+    assert!(!rig.producer(LEADER_ONLY).has_delivered_until(signalled_at + ms(200)));
     log.assert_lines(1, &["WARN", "stopping before every electable replica", "records="]);
 }
 

@@ -1,1 +1,0 @@
-//! Scenarios for the descriptions of topics and for promotions.

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The checks that take too long for ci.sh. A full run takes several hours and should have the machine to itself.
-# A step that cannot run fails. `faults`, `gray`, `planned-moves`, `relaxed`, `machines`, `deploy`, `docker`,
-# `kubernetes` and `soak` need root, and `advisories` needs github.com.
+# A step that cannot run fails. `faults`, `gray`, `planned-moves`, `outages`, `relaxed`, `machines`, `deploy`,
+# `docker`, `kubernetes` and `soak` need root, and `advisories` needs github.com.
 # `deploy`, `docker`, `kubernetes`, `workflows` and `soak` need micromamba.
 #   scripts/nightly.sh           run all steps
 #   scripts/nightly.sh STEP...   run the named steps
@@ -21,6 +21,7 @@
 #                  machines (a new build)
 #   BROKER_0_1_0   binary of release 0.1.0, for mirror and mixed-cluster (built once from this repository's history)
 #   BROKER_0_2_0   the same for release 0.2.0, for mixed-cluster
+#   BROKER_0_3_0   the same for release 0.3.0
 #   PROMOTIONS     promotions with a killed node in the step `mirror` (30)
 #   PROFILE        Cargo profile of the new builds (release; for packages, release-lto)
 #   CARGO          cargo command (cargo)
@@ -39,7 +40,7 @@ ALL_STEPS=(deny advisories check models default-tests strict-tests release-scrip
   uneven-seeds cluster-seeds combined-seeds mirror-seeds schema-seeds gray-matrix large-failover requests http-requests
   http-api fuzz faults kill9 kill-streams flink burrow mirror rolling mixed-cluster acl-ranges storms gray power-cut
   large-machines old-kernel aarch64 machines many-cpus no-io-uring epoll log-cleanup redpanda tiered-azure cli explain
-  planned-moves relaxed avro-compatibility workflows deploy docker kubernetes soak)
+  planned-moves outages relaxed avro-compatibility workflows deploy docker kubernetes soak)
 
 build_release() { cargo_build -p corelog -p corelog-loadgen; }
 cargo_deny() {
@@ -152,6 +153,7 @@ step_rolling() { build_release; scripts/chaos/rolling.sh restart replace-disks; 
 step_mixed_cluster() {
   install_missing cc:gcc
   scripts/chaos/mixed-cluster.sh
+  OLD_RELEASE=0.2.0 scripts/chaos/mixed-cluster.sh
   OLD_RELEASE=0.1.0 CPUS=16 NODE_FLAGS='--memory 2GiB --journal-iops 1500' scripts/chaos/mixed-cluster.sh
   scripts/check/schemas.sh upgrade
 }
@@ -167,6 +169,10 @@ step_gray() {
 step_planned_moves() {
   install_missing ip:iproute2 nft:nftables unshare:util-linux curl:curl javac:default-jdk-headless mvn:maven go:golang-go
   scripts/chaos/planned-moves.sh
+}
+step_outages() {
+  install_missing ip:iproute2 nft:nftables unshare:util-linux java:default-jdk-headless mvn:maven go:golang-go
+  scripts/chaos/outages.sh
 }
 step_relaxed() { install_missing unshare:util-linux mkfs.xfs:xfsprogs; scripts/chaos/relaxed.sh; }
 step_machines() {

@@ -5,8 +5,8 @@
 # Fails if a record is lost, repeated or reordered, if an application sees an error, if access changes, or if a feature
 # is idle on a node. Installs MinIO with micromamba unless `minio` is on the PATH. A failure keeps the logs and the data.
 #   BROKER        the binary under test (builds and uses the release build)
-#   OLD_RELEASE   the release to upgrade from: 0.1.0 or 0.2.0 (0.2.0)
-#   BROKER_0_2_0  the binary of that release, or BROKER_0_1_0 (built once from this repository's history)
+#   OLD_RELEASE   the release to upgrade from: 0.1.0, 0.2.0 or 0.3.0 (0.3.0)
+#   BROKER_0_3_0  the binary of that release, or BROKER_0_2_0 and so on (built once from this repository's history)
 #   NODE_FLAGS    flags for the nodes of the upgraded cluster (--memory 512MiB --journal 64MiB --shards 2)
 #   CPUS          the number of CPUs that those nodes see. Needs cc and dynamically linked binaries (the real number)
 set -euo pipefail
@@ -15,6 +15,6 @@ source "$ROOT/scripts/lib/python-client.sh"
 source "$ROOT/scripts/lib/minio.sh"
 source "$ROOT/scripts/lib/binaries.sh"
 build_broker
-export OLD_RELEASE=${OLD_RELEASE:-0.2.0}
+export OLD_RELEASE=${OLD_RELEASE:-0.3.0}
 use_release "$OLD_RELEASE"
 exec "$PYTHON" -u "$ROOT/scripts/chaos/mixed-cluster/run.py"

@@ -130,10 +130,14 @@ class Lab(Cluster):
         with self.command_log.open("a") as log:
             print(time.strftime("%T"), event, file=log)
 
-    def launch(self, has_slow_disk=False):
+    def mount_data(self):
         data = self.out / "data"
         data.mkdir()
         subprocess.run(["mount", "-t", "tmpfs", "-o", "size=8G", "gray", data], check=True)
+        return data
+
+    def launch(self, has_slow_disk=False, flags=()):
+        data = self.mount_data()
         if has_slow_disk:
             self.disk = SlowDisk(data / "disk", 4096, self.cleanup)
         self.cleanup.callback(self.kill_all)
@@ -146,7 +150,7 @@ class Lab(Cluster):
             # Threads are pinned, so concurrent cases should choose different CPUs.
             cores = [str(cpus[(os.getpid() + node + shard) % len(cpus)]) for shard in range(2)]
             command += ["--cores", ",".join(cores), "--metadata-cores", cores[0], "--memory=256MiB", "--journal=64MiB"]
-            self.start(node, Broker(command, self.out / f"node-{node}.log"))
+            self.start(node, Broker([*command, *flags], self.out / f"node-{node}.log"))
         for broker in self.nodes.values():
             broker.wait_until_started(TIMEOUT_S)
 
@@ -233,3 +237,24 @@ class Lab(Cluster):
             writer.verify()
         self.check_running()
         self.report(f"lost 0 of {sum(len(it.records) for it in self.writers)}")
+
+
+class CountingLab(Lab):
+    """Its producers are those of `counted_writes`, which need no idempotence."""
+
+    def connection(self):
+        return {"bootstrap.servers": self.bootstrap(), "log_level": 0}
+
+    def add_writer(self, kind, topic, replicas, partitions=6, **options):
+        self.create(topic, partitions, replicas[:1], replicas)
+        self.writers.append(kind(self.connection(), topic, partitions, **options).start())
+
+    def wait_for(self, description, condition):
+        wait_until(description, lambda: self.holds_everywhere(condition), TIMEOUT_S)
+
+    def verify(self):
+        for writer in self.writers:
+            writer.stopping.set()
+        for writer in self.writers:
+            self.report(*writer.count())
+        self.check_running()

@@ -1,4 +1,4 @@
-"""Runs each case in a process with its own namespaces. gray.sh or planned-moves.sh sets the environment."""
+"""Runs each case in a process with its own namespaces. The calling shell script sets the environment."""
 
 import contextlib
 import os

@@ -15,7 +15,7 @@ from brokers import TIMEOUT_S, UNHEALTHY, Broker, Cluster, Failure, controller_l
 OLD_RELEASE = os.environ["OLD_RELEASE"]
 BINARIES = {"old": os.environ["BROKER_" + OLD_RELEASE.replace(".", "_")], "new": os.environ["BROKER"]}
 # The highest corelog.version of each release.
-LEVELS = {"old": {"0.1.0": 1, "0.2.0": 2}[OLD_RELEASE], "new": 3}
+LEVELS = {"old": {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3}[OLD_RELEASE], "new": 4}
 PASSWORD = "secret-of-the-upgrade"
 # Each topic has this many partitions, so that each node leads one.
 PARTITIONS = 3

@@ -11,12 +11,11 @@ from functools import partial
 import wire
 from brokers import Failure, wait_until
 from counted_writes import CountedWriter
-from lab import HEALTHY, NODES, PORT, SICK, TIMEOUT_S, Lab
+from lab import HEALTHY, NODES, PORT, SICK, TIMEOUT_S, CountingLab
 from namespaces import WITH_PARENT, address
 from run import main
 from slow_nodes import paused
 
-PARTITIONS = 6
 MOVES = 20
 # Lets the clients find the new leaders between two moves.
 MOVE_INTERVAL_S = 1
@@ -71,16 +70,8 @@ class RefusedWriter(CountedWriter):
             self.errors.append("the broker has accepted a record that is too large")
 
 
-class MovesLab(Lab):
+class MovesLab(CountingLab):
     """Its topics share one assignment, and move together."""
-
-    def add_writer(self, kind, topic, replicas, partitions=PARTITIONS, **options):
-        self.create(topic, partitions, replicas[:1], replicas)
-        connection = {"bootstrap.servers": self.bootstrap(), "log_level": 0}
-        self.writers.append(kind(connection, topic, partitions, **options).start())
-
-    def wait_for(self, description, condition):
-        wait_until(description, lambda: self.holds_everywhere(condition), TIMEOUT_S)
 
     def reassign(self, replicas):
         self.note(f"reassign to {replicas}")
@@ -102,11 +93,7 @@ class MovesLab(Lab):
         return [float(it) for it in re.findall(r"^corelog_forced_elections_total\{reason=.*\} (.+)", page, re.M)]
 
     def verify(self):
-        for writer in self.writers:
-            writer.stopping.set()
-        for writer in self.writers:
-            self.report(*writer.count())
-        self.check_running()
+        super().verify()
         if forced := sum(sum(self.forced_elections(node)) for node in self.running()):
             raise Failure(f"{forced:.0f} elections were forced")
 

@@ -70,11 +70,15 @@ def write_for_readers(lab):
     """Fills three topics. That of the transactions has a committed, an aborted and an open one."""
     producer = Producer(lab.connection())
     send(producer, "plain", numbers(RECORDS))
-    for value in numbers(5):
+    versions = itertools.count()
+
+    def is_compacted():
+        value = b"%d" % next(versions)
         send(producer, "compacted", [value], key=b"key")
-        time.sleep(0.3)
-    is_compacted = lambda: b"0" not in read(lab, "compacted", lambda it: b"4" in it)
+        return b"0" not in read(lab, "compacted", lambda it: value in it)
+
     wait_until("the compaction", is_compacted, TIMEOUT_S)
+    send(producer, "compacted", [b"last"], key=b"key")
     producer = Producer(lab.connection() | {"transactional.id": "writer", "transaction.timeout.ms": 600_000})
     producer.init_transactions(TIMEOUT_S)
     for index, end in enumerate([producer.abort_transaction, producer.commit_transaction, lambda _: None]):
@@ -106,7 +110,7 @@ def reads(is_restarted, lab):
     for client, values, expected in [
         ("librdkafka", read(lab, "plain", has_all), numbers(RECORDS)),
         ("read_committed", read(lab, "atomic", has_all, isolation="read_committed"), numbers(RECORDS, RECORDS)),
-        ("compacted", read(lab, "compacted", lambda it: b"4" in it)[-1:], [b"4"]),
+        ("compacted", read(lab, "compacted", lambda it: b"last" in it)[-1:], [b"last"]),
         ("Java", read_with_java(lab, "ConsoleConsumer", "--group", "readers", "--from-beginning"), numbers(RECORDS)),
         ("share group", read_with_java(lab, "ConsoleShareConsumer", "--group", "workers"), numbers(RECORDS)),
         ("Sarama", read_with_sarama(lab), numbers(RECORDS)),

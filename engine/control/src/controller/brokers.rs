@@ -278,7 +278,9 @@ async fn count_last_replicas(
     filter: impl Fn(PartitionId, &PartitionState) -> bool,
 ) -> usize {
     let is_last = |state: &PartitionState| {
-        state.electable().eq([id]) || state.contest == Some(Contest::Restored) && state.replicas == [id]
+        state.electable().eq([id])
+            || state.has_stale_elr && state.isr == [id]
+            || state.contest == Some(Contest::Restored) && state.replicas == [id]
     };
     let mut count = 0;
     for topic in context.image.topics.values() {

@@ -19,6 +19,7 @@ use wire::protocol::{ApiError, ErrorCode, Uuid};
 use super::features::FeatureUpdate;
 use super::*;
 
+mod contests;
 mod durability;
 mod marks;
 mod min_isr;

@@ -15,7 +15,7 @@ const DIRECTORY: Uuid = Uuid([1; 16]);
 
 impl Cluster {
     /// Brokers 1 to 3, with one relaxed partition on all of them.
-    fn with_relaxed_partition() -> Cluster {
+    pub(super) fn with_relaxed_partition() -> Cluster {
         let mut cluster = Cluster::new(&[]);
         let mut records = cluster.controller.bootstrap_records(|| Uuid([77; 16]), None);
         records.extend((2..=3).map(|id| MetadataRecord::RegisterBroker(Broker { id, shards: 1, ..Broker::default() })));
@@ -25,24 +25,24 @@ impl Cluster {
         cluster
     }
 
-    fn relaxed_id(&self) -> PartitionId {
+    pub(super) fn relaxed_id(&self) -> PartitionId {
         PartitionId { topic_id: self.topic(TOPIC).id, partition: 0 }
     }
 
-    fn relaxed_state(&self) -> PartitionState {
+    pub(super) fn relaxed_state(&self) -> PartitionState {
         let state = self.topic(TOPIC).partitions[0].clone();
         assert!(!is_election_overdue(self.controller.image(), &state), "{state:?}");
         state
     }
 
     /// Fences `ids`. The other unfenced brokers are witnesses.
-    fn fence_together(&mut self, ids: &[i32]) {
+    pub(super) fn fence_together(&mut self, ids: &[i32]) {
         let brokers = ids.iter().map(|id| (*id, FenceReason::Unresponsive)).collect();
         let witnesses = ids.iter().map(|id| (*id, BTreeSet::from([1, 2, 3]))).collect();
         self.handle(ControllerRequest::FenceBrokers(Fencing { brokers, witnesses }));
     }
 
-    fn registration(&mut self, id: i32, recovered_ends: RecoveredEnds) -> Registration {
+    pub(super) fn registration(&mut self, id: i32, recovered_ends: RecoveredEnds) -> Registration {
         let previous = self.controller.image().incarnation(id).unwrap();
         let incarnation = Uuid([previous.0[0] + 1; 16]);
         Registration {
@@ -55,7 +55,7 @@ impl Cluster {
     }
 
     /// Registers and unfences a fenced broker whose log ends at `end`.
-    fn restart(&mut self, id: i32, end: i64) {
+    pub(super) fn restart(&mut self, id: i32, end: i64) {
         let ends = RecoveredEnds::from_iter([(self.relaxed_id(), end)]).to_mark(self.controller.image(), id);
         let registration = self.registration(id, ends);
         let reply = self.handle(ControllerRequest::JoinCluster(registration));
@@ -63,7 +63,7 @@ impl Cluster {
         self.handle(ControllerRequest::UnfenceBrokers([id].into()));
     }
 
-    fn request_isr(&mut self, isr: &[i32]) -> Result<(), ErrorCode> {
+    pub(super) fn request_isr(&mut self, isr: &[i32]) -> Result<(), ErrorCode> {
         let PartitionState { leader, leader_epoch, partition_epoch, .. } = self.relaxed_state();
         let isr = isr.iter().map(|id| (*id, self.controller.image().incarnation(*id).unwrap())).collect();
         let change = IsrChange { leader, leader_epoch, partition_epoch, isr, flags_stale_elr: false };

@@ -2,8 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::time::Duration;
 
 use serde::Serialize;
+use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use wire::protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use wire::protocol::{ApiKey, ErrorCode};
 
@@ -16,6 +18,8 @@ use super::routing::Results;
 /// The `replica_id` with which ListOffsets asks as a consumer, and as a tool that may also ask followers.
 const CONSUMER_ID: i32 = -1;
 const DEBUGGING_REPLICA_ID: i32 = -2;
+/// How long a reader waits for a new leader to report the latest offset. That takes one commit, or else a whole outage.
+const NEW_LEADER_WAIT: Duration = Duration::from_secs(2);
 
 /// The offset to look up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,13 +58,76 @@ pub(crate) enum Position {
 /// The start and end offsets of partitions.
 pub(super) type LogRanges = BTreeMap<TopicPartition, Range<i64>>;
 
+/// The offsets that a leader serves although it cannot report the latest offset. Committed records may follow them.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct KnownEnds {
+    pub high_watermark: i64,
+    pub last_stable_offset: i64,
+}
+
 impl AdminClient {
+    /// Returns the known ends of those partitions in `starts` whose new leader is below the minimum ISR size. `starts`
+    /// has the log start offsets.
+    pub(super) fn known_ends(
+        &self,
+        starts: &BTreeMap<TopicPartition, i64>,
+    ) -> AdminResult<BTreeMap<TopicPartition, KnownEnds>> {
+        let mut pending = Vec::from_iter(starts.keys().cloned());
+        let mut backoff = Backoff::new(NEW_LEADER_WAIT.min(self.timeout()));
+        loop {
+            let mut latest = self.list_offsets(pending, OffsetSpec::Latest)?;
+            latest.retain(|_, it| it.as_ref().is_err_and(|error| error.code == Some(ErrorCode::OffsetNotAvailable)));
+            pending = latest.into_keys().collect();
+            if pending.is_empty() {
+                return Ok(BTreeMap::new());
+            }
+            if !backoff.wait() {
+                break;
+            }
+        }
+        let fetched = self.per_leader(pending, |leader, partitions| {
+            let partition = |it: &TopicPartition| FetchPartition {
+                partition: it.partition,
+                fetch_offset: starts[it],
+                ..Default::default()
+            };
+            let topics = TopicPartition::by_topic(partitions).map(|(name, partitions)| FetchTopic {
+                topic: name.into(),
+                partitions: partitions.iter().map(partition).collect(),
+                ..Default::default()
+            });
+            let request = FetchRequest { max_bytes: 1, topics: topics.collect(), ..Default::default() };
+            self.read(Target::Broker(leader), &request, 12..=12, |response| {
+                let mut results = Results::new();
+                for topic in &response.responses {
+                    for it in &topic.partitions {
+                        let ends =
+                            KnownEnds { high_watermark: it.high_watermark, last_stable_offset: it.last_stable_offset };
+                        let checked = check_resource(ApiKey::Fetch, &topic.topic, it.error_code, None);
+                        results.insert(TopicPartition::new(&*topic.topic, it.partition_index), checked.map(|()| ends));
+                    }
+                }
+                Ok(results)
+            })
+        })?;
+        Ok(fetched.into_iter().filter_map(|(key, ends)| Some((key, ends.ok()?))).collect())
+    }
+
+    /// Returns the log start offsets of `partitions`, or else of all partitions.
+    pub(super) fn log_starts(
+        &self,
+        topic: &TopicInfo,
+        partitions: &[i32],
+    ) -> AdminResult<BTreeMap<TopicPartition, i64>> {
+        partitions.iter().try_for_each(|index| topic.partition(*index).map(drop))?;
+        let keys = topic.topic_partitions().filter(|it| partitions.is_empty() || partitions.contains(&it.partition));
+        self.every_offset(keys, OffsetSpec::Earliest)
+    }
+
     /// Returns the offsets from the log start to the high watermark of `partitions`, or else of all partitions.
     pub(super) fn log_ranges(&self, topic: &TopicInfo, partitions: &[i32]) -> AdminResult<LogRanges> {
-        partitions.iter().try_for_each(|index| topic.partition(*index).map(drop))?;
-        let keys = || topic.topic_partitions().filter(|it| partitions.is_empty() || partitions.contains(&it.partition));
-        let (starts, ends) =
-            (self.every_offset(keys(), OffsetSpec::Earliest)?, self.every_offset(keys(), OffsetSpec::Latest)?);
+        let starts = self.log_starts(topic, partitions)?;
+        let ends = self.every_offset(starts.keys().cloned(), OffsetSpec::Latest)?;
         Ok(starts.into_iter().zip(ends.into_values()).map(|((key, start), end)| (key, start..end.max(start))).collect())
     }
 

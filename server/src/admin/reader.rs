@@ -75,6 +75,7 @@ pub(crate) struct RecordReader<'a> {
     /// The offsets that remain to be read. A finished partition is removed.
     remaining: BTreeMap<TopicPartition, Range<i64>>,
     withheld: Vec<(TopicPartition, Range<i64>)>,
+    cut_short: Vec<(TopicPartition, i64)>,
     /// The offset up to which each partition could be read at its last fetch.
     readable_ends: BTreeMap<TopicPartition, i64>,
     /// The time of the first failure of each partition that has not been read successfully since.
@@ -121,10 +122,16 @@ impl<'a> RecordReader<'a> {
         topics: Vec<TopicInfo>,
         options: ReadOptions,
     ) -> AdminResult<RecordReader<'a>> {
-        let mut logs = LogRanges::new();
+        let mut starts = BTreeMap::new();
         for topic in &topics {
-            logs.append(&mut admin.log_ranges(topic, &options.partitions)?);
+            starts.append(&mut admin.log_starts(topic, &options.partitions)?);
         }
+        let known_ends = admin.known_ends(&starts)?;
+        let others = || starts.keys().filter(|key| !known_ends.contains_key(key)).cloned();
+        let mut ends = admin.every_offset(others(), OffsetSpec::Latest)?;
+        ends.extend(known_ends.iter().map(|(key, it)| (key.clone(), it.high_watermark)));
+        let mut logs =
+            LogRanges::from_iter(starts.iter().map(|(key, start)| (key.clone(), *start..ends[key].max(*start))));
         // An offset below the log start is kept, so that the first poll reports the deleted offsets.
         let keep_deleted = |position, offset: i64| match position {
             Position::Offset(wanted) => offset.min(wanted),
@@ -135,7 +142,8 @@ impl<'a> RecordReader<'a> {
             ends.values_mut().for_each(|end| *end = keep_deleted(*until, *end));
         }
         if options.is_read_committed {
-            let stable_ends = admin.every_offset(logs.keys().cloned(), OffsetSpec::LastStable)?;
+            let mut stable_ends = admin.every_offset(others(), OffsetSpec::LastStable)?;
+            stable_ends.extend(known_ends.iter().map(|(key, it)| (key.clone(), it.last_stable_offset)));
             for (key, log) in &mut logs {
                 log.end = stable_ends[key].clamp(log.start, log.end);
             }
@@ -150,7 +158,9 @@ impl<'a> RecordReader<'a> {
             remaining.insert(key, start..wanted_end.map_or(i64::MAX, |end| end.min(readable_end)));
         }
         remaining.retain(|_, range| !range.is_empty());
-        Ok(RecordReader { withheld, ..RecordReader::of_ranges(admin, topics, options, remaining) })
+        let is_wanted = |key: &TopicPartition| wanted_ends.as_ref().is_some_and(|wanted| wanted[key] >= ends[key]);
+        let cut_short = known_ends.keys().filter(|key| is_wanted(key)).map(|key| (key.clone(), ends[key])).collect();
+        Ok(RecordReader { withheld, cut_short, ..RecordReader::of_ranges(admin, topics, options, remaining) })
     }
 
     /// Creates a reader of the given offsets of each partition. The partitions and positions in `options` are ignored.
@@ -187,6 +197,7 @@ impl<'a> RecordReader<'a> {
             options,
             remaining,
             withheld: Vec::new(),
+            cut_short: Vec::new(),
             readable_ends: BTreeMap::new(),
             failing_since: BTreeMap::new(),
             next_partition_check: Some(now()),
@@ -282,6 +293,12 @@ impl<'a> RecordReader<'a> {
     /// was open when the reader was created. They may include committed records.
     pub(crate) fn withheld(&self) -> &[(TopicPartition, Range<i64>)] {
         &self.withheld
+    }
+
+    /// Returns the partitions that may have committed records after the end at which the reader stops, each with that
+    /// end. Their leader is new, and cannot tell until a replica returns.
+    pub(crate) fn cut_short(&self) -> &[(TopicPartition, i64)] {
+        &self.cut_short
     }
 
     pub(crate) fn is_finished(&self) -> bool {

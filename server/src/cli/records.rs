@@ -341,7 +341,14 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
              transaction. Try again when it has ended, or pass --follow or --uncommitted."
         ));
     }
-    health(printer.is_complete && withheld.is_empty())
+    let cut_short = if printer.left > 0 { reader.cut_short() } else { &[] };
+    for (partition, end) in cut_short {
+        note(&format!(
+            "corelog: {partition} may have committed records from offset {end} on, which are unavailable until a \
+             replica returns. Run `corelog explain {partition}`."
+        ));
+    }
+    health(printer.is_complete && withheld.is_empty() && cut_short.is_empty())
 }
 
 struct Printer<'t> {

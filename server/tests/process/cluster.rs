@@ -132,6 +132,11 @@ impl Cluster {
         self.await_exit(number);
     }
 
+    pub(crate) fn stop(&mut self, number: u8) {
+        terminate(&self.nodes[&number]);
+        self.await_exit(number);
+    }
+
     pub(crate) fn await_exit(&mut self, number: u8) -> std::process::ExitStatus {
         let node = self.nodes.get_mut(&number).expect("the node was started");
         let status = await_some("the process to exit", || node.try_wait().expect("the process status is available"));

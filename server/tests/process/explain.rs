@@ -396,6 +396,13 @@ fn a_partition_waits_for_the_leader_that_has_acknowledged_alone() {
     let request = Produce::topic("orders").batch(0, batch.finish()).acks(1).timeout_ms(30_000).build();
     Stage(cluster.client_address(1)).succeed(&request, 9, |it| (it.responses[0].partition_responses[0].error_code, ()));
     expect(cli, "unreadable-records", "explain orders-0", "below_min_isr");
+    // The new leader epoch begins above the high watermark, so the latest offset is unavailable.
+    cluster.stop(1);
+    start(&mut cluster, 1);
+    let consumed =
+        await_some("the records", || Some(cli.run("topic consume orders")).filter(|it| !it.stdout.is_empty()));
+    assert_eq!(consumed.stdout.lines().count(), 10);
+    assert!(consumed.stderr.contains("may have committed records from offset 10 on"), "{}", consumed.stderr);
     cluster.kill(1);
     start(&mut cluster, 2);
     let awaited = expect(cli, "last-leader-awaited", "explain orders-0", "replica_awaited");

@@ -10,7 +10,7 @@ use wire::protocol::messages::alter_partition_reassignments::{
     AlterPartitionReassignmentsRequest, ReassignablePartition, ReassignableTopic,
 };
 
-use crate::broker::{await_some, terminate};
+use crate::broker::await_some;
 use crate::client::TOPIC;
 use crate::cluster::{Cluster, is_healthy, with_one_electable_replica};
 use crate::metrics::{get, http_address};
@@ -49,11 +49,6 @@ impl Cluster {
             assert_eq!(status, 503, "{body}");
             body.contains(reason).then_some(())
         });
-    }
-
-    fn stop(&mut self, number: u8) {
-        terminate(&self.nodes[&number]);
-        self.await_exit(number);
     }
 
     /// Returns the exit status and the output of `corelog cluster status`.

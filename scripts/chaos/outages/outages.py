@@ -73,9 +73,10 @@ def write_for_readers(lab):
     versions = itertools.count()
 
     def is_compacted():
-        value = b"%d" % next(versions)
+        # Small records would stay in the journal, which is not compacted.
+        value = (b"%d" % next(versions)).ljust(300_000)
         send(producer, "compacted", [value], key=b"key")
-        return b"0" not in read(lab, "compacted", lambda it: value in it)
+        return int(read(lab, "compacted", lambda it: value in it)[0]) > 0
 
     wait_until("the compaction", is_compacted, TIMEOUT_S)
     send(producer, "compacted", [b"last"], key=b"key")
@@ -89,7 +90,7 @@ def write_for_readers(lab):
 
 
 def reads(is_restarted, lab):
-    lab.launch(flags=["--set=log.cleaner.backoff.ms=100"])
+    lab.launch(flags=["--set=log.cleaner.backoff.ms=100", "--set=log.retention.check.interval.ms=100"])
     for topic in ("plain", "atomic", "compacted"):
         lab.create(topic, 1, [SICK], [SICK, 2])
         lab.run(f"topic alter {topic} --config min.insync.replicas=2")

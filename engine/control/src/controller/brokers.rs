@@ -26,7 +26,7 @@ use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use super::Context;
 use super::partition_change::{PartitionChange, has_pending_removal, is_election_overdue};
-use super::relaxed::{RecoveredEnds, partitions_to_mark};
+use super::relaxed::{RecoveredEnds, is_unassigned_after_restore, partitions_to_mark};
 
 /// The number of scanned partitions that count as one unit of CPU work. A long request counts its work so that it
 /// yields to other tasks regularly; see [`engine_runtime::io::YieldBudget`].
@@ -180,7 +180,7 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
     let suspects = &registration.suspect_logs;
     // After a restore, an older copy is expected.
     let is_missing = |partition, state: &PartitionState| {
-        let has_disk = if state.contest == Some(Contest::Restored) { is_same } else { is_intact };
+        let has_disk = if state.is_restored() { is_same } else { is_intact };
         !has_disk || suspects.is_unknown(partition)
     };
     if (!is_intact || suspects.relies_on_other_replicas)
@@ -195,10 +195,20 @@ pub(super) async fn register(context: &mut Context<'_>, registration: &Registrat
         return Err(ApiError::new(ErrorCode::InvalidRegistration, reason));
     }
     let partition_records = change_partitions(context, image, image.topics.values(), |partition, state, change| {
+        let has_unassigned_log = is_unassigned_after_restore(state, id)
+            && registration.recovered_ends.get(partition).is_some_and(|end| end > 0);
         if suspects.without_slot.contains(&partition) && state.slot(id).is_none() {
             // The topic id keeps the first partitions of all topics from sharing a shard.
             let slot = u32::from(partition.topic_id.0[15]) + partition.partition as u32;
-            return Some(change().with_slot(id, slot));
+            let change = change().with_slot(id, slot);
+            return Some(if has_unassigned_log { change.with_former_replica(id) } else { change });
+        }
+        if has_unassigned_log {
+            return Some(change().with_former_replica(id));
+        }
+        if state.is_restored() {
+            let is_lost = is_missing(partition, state) || suspects.unverified_ends.contains(&partition);
+            return is_lost.then(|| change().revoke_eligibility(id));
         }
         state.electable().find(|replica| *replica == id)?;
         let is_last = state.electable().count() == 1;
@@ -253,7 +263,7 @@ pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(),
         ));
     }
     let partition_records = change_partitions(context, image, image.topics.values(), |_, state, change| {
-        state.electable().any(|replica| replica == id).then(|| change().revoke_eligibility(id))
+        (state.is_restored() || state.electable().any(|replica| replica == id)).then(|| change().revoke_eligibility(id))
     });
     let partition_records = partition_records.await;
     context.records.extend(partition_records);
@@ -280,7 +290,7 @@ async fn count_last_replicas(
     let is_last = |state: &PartitionState| {
         state.electable().eq([id])
             || state.has_stale_elr && state.isr == [id]
-            || state.contest == Some(Contest::Restored) && state.replicas == [id]
+            || matches!(&state.contest, Some(Contest::Restored(intact)) if *intact == [id])
     };
     let mut count = 0;
     for topic in context.image.topics.values() {
@@ -348,7 +358,7 @@ pub(super) async fn unfence(context: &mut Context<'_>, brokers: &BTreeSet<i32>) 
     let image = set_fences(context, &returning);
     let is_returning = |member: &i32| returning.contains(&(*member, None));
     let changes = change_partitions(context, &image, image.topics.values(), |_, state, change| {
-        if state.contest != Some(Contest::Restored) {
+        if !state.is_restored() {
             state.electable().find(is_returning)?;
         }
         let member = state.replicas.iter().copied().find(|member| state.isr.contains(member) && is_returning(member));

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine_metadata::metadata::elections::Contest;
 use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
 use engine_metadata::metadata::{MetadataImage, MetadataRecord};
 use wire::protocol::{ApiError, ErrorCode, Uuid};
@@ -166,13 +165,18 @@ pub(super) async fn maintain_partitions(context: &mut Context<'_>) {
         context.yield_budget.spend(1).await;
         let allows_unclean = image.allows_unclean_election(topic, settings);
         let factor = placement::min_replication_factor(image, settings, topic);
-        if !allows_unclean && topic.partitions.iter().all(|state| state.replicas.len() >= factor) {
+        if !allows_unclean
+            && topic.partitions.iter().all(|state| state.replicas.len() >= factor && !state.is_restored())
+        {
             continue;
         }
         let changes = change_partitions(context, image, [topic], |id, state, change| {
             if state.leader == NO_LEADER {
-                let is_due =
-                    allows_unclean && needs_unclean_election(image, state) && state.contest != Some(Contest::Restored);
+                if state.is_restored() {
+                    // The broker that the contest has waited for may have been unregistered.
+                    return Some(change());
+                }
+                let is_due = allows_unclean && needs_unclean_election(image, state);
                 return is_due.then(|| change().with_unclean_leader())?;
             }
             let missing = factor.checked_sub(state.replicas.len()).filter(|_| !state.is_being_reassigned())?;

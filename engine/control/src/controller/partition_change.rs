@@ -48,7 +48,9 @@ fn winner(image: &MetadataImage, state: &PartitionState) -> Option<i32> {
                 _ => newest_of_all(image, state, &running),
             }
         }
-        Some(Contest::Restored) => newest_of_all(image, state, &state.replicas),
+        Some(Contest::Restored(intact)) if intact.is_empty() => None,
+        Some(Contest::Restored(_)) if image.absent_former_replicas(state).next().is_some() => None,
+        Some(Contest::Restored(_)) => newest_of_all(image, state, &state.replicas),
     }
 }
 
@@ -154,12 +156,24 @@ impl<'a> PartitionChange<'a> {
     /// data from winning a clean election. See rule R14 in `engine/docs/replication.md`.
     pub(super) fn revoke_eligibility(mut self, broker: i32) -> PartitionChange<'a> {
         self.complete.retain(|member| *member != broker);
+        if let Some(Contest::Restored(intact)) = &mut self.after.contest {
+            intact.retain(|member| *member != broker);
+        }
         if planted!(EmptyLastIsrStays) && self.after.isr == [broker] {
             return self;
         }
         // The records that the ELR misses are gone with the last ISR member, so nothing is left to wait for (stopping G3).
         self.after.has_stale_elr &= self.after.isr != [broker];
         self.after.isr.retain(|member| *member != broker);
+        self
+    }
+
+    /// Lets `broker`, which has a log but is no replica, take part in the contest of a restored partition. It leaves like
+    /// any replica that a reassignment removes, once the others have its records.
+    pub(super) fn with_former_replica(mut self, broker: i32) -> PartitionChange<'a> {
+        self.after.replicas.push(broker);
+        self.after.removing.push(broker);
+        self.after.removing.sort_unstable();
         self
     }
 

@@ -65,6 +65,11 @@ pub(crate) fn partitions_to_mark(image: &MetadataImage, broker: i32) -> impl Ite
     })
 }
 
+/// Returns true if a log of the partition on `broker` may be the newest, although the broker is no replica (election N5).
+pub(super) fn is_unassigned_after_restore(state: &PartitionState, broker: i32) -> bool {
+    state.is_restored() && !state.replicas.contains(&broker)
+}
+
 /// Log end offsets that a broker recovered at its start, by ascending partition.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RecoveredEnds {
@@ -73,9 +78,12 @@ pub struct RecoveredEnds {
 
 impl RecoveredEnds {
     /// Returns the part that the registration of `broker` needs according to `image`. A partition without a log ends at
-    /// offset 0.
+    /// offset 0. The result also has the logs that a restore has left without an assignment.
     pub fn to_mark(&self, image: &MetadataImage, broker: i32) -> RecoveredEnds {
-        partitions_to_mark(image, broker).map(|id| (id, self.get(id).unwrap_or(0))).collect()
+        let unassigned = self.ends.iter().copied().filter(|(id, _)| {
+            image.partition(id.topic_id, id.partition).is_some_and(|state| is_unassigned_after_restore(state, broker))
+        });
+        partitions_to_mark(image, broker).map(|id| (id, self.get(id).unwrap_or(0))).chain(unassigned).collect()
     }
 
     pub(super) fn get(&self, id: PartitionId) -> Option<i64> {

@@ -115,12 +115,16 @@ impl Survivor {
                 };
                 if self.image.compares_logs() {
                     // Election N5: the logs may be newer than this metadata, so only their ends tell which is the newest.
+                    let intact = match &before.contest {
+                        Some(Contest::Restored(intact)) => intact.clone(),
+                        _ => before.electable().collect(),
+                    };
                     state = PartitionState {
                         isr: Vec::new(),
                         elr: Vec::new(),
                         marks: Vec::new(),
                         has_stale_elr: false,
-                        contest: Some(Contest::Restored),
+                        contest: Some(Contest::Restored(intact)),
                         log_ends: Vec::new(),
                         ..state
                     };

@@ -44,11 +44,29 @@ pub enum Contest {
     Forced(Vec<i32>),
     /// `force-standalone` has discarded the ISR and the ELR, because the metadata may be older than the logs. The newest
     /// log wins once every replica has reported, or an operator runs an unclean election (election N5).
-    Restored,
+    ///
+    /// The list has the replicas that were electable, and still have their disks. If it is empty, every copy of a committed
+    /// record may be missing, so only an operator ends the contest.
+    Restored(Vec<i32>),
 }
-variants!(Contest { 1 => Forced(candidates), 2 => Restored });
+variants!(Contest { 1 => Forced(candidates), 2 => Restored(intact) });
+
+impl PartitionState {
+    /// Returns true if the partition has had no leader since a `force-standalone` at level 4.
+    pub fn is_restored(&self) -> bool {
+        matches!(self.contest, Some(Contest::Restored(_)))
+    }
+}
 
 impl MetadataImage {
+    /// Returns the former replicas for which a restored partition waits, because they have not registered since
+    /// `force-standalone`. Their copies may be from before a reassignment, and so have the only log.
+    pub fn absent_former_replicas<'a>(&'a self, state: &'a PartitionState) -> impl Iterator<Item = i32> + 'a {
+        let slots = if state.is_restored() { &state.slots[..] } else { &[] };
+        let former = slots.iter().map(|(broker, _)| *broker).filter(|it| !state.replicas.contains(it));
+        former.filter(|it| self.incarnation(*it) == Some(Uuid::ZERO))
+    }
+
     /// Returns true if replicas report their logs, and elections compare them.
     pub fn compares_logs(&self) -> bool {
         features::version(self) >= Version::V4

@@ -65,13 +65,14 @@ fn json(value: &impl Serialize) -> Vec<u8> {
 fn election(image: &MetadataImage, state: &PartitionState) -> Election {
     let log_end =
         |broker| image.log_end(state, broker).map(|it| LogEnd { last_epoch: it.epoch, end_offset: it.offset });
+    let brokers = state.replicas.iter().copied().chain(image.absent_former_replicas(state));
     Election {
         compares_logs: image.compares_logs(),
-        log_ends: state.replicas.iter().map(|broker| (*broker, log_end(*broker))).collect(),
+        log_ends: brokers.map(|broker| (broker, log_end(broker))).collect(),
         isr: state.isr.clone(),
         unclean_winner: image.unclean_winner(state),
         // Below level 4, `force-standalone` only records the next election as unclean.
-        is_restored: state.contest == Some(Contest::Restored) || state.unclean_epoch > state.leader_epoch,
+        is_restored: state.is_restored() || state.unclean_epoch > state.leader_epoch,
         is_forced: matches!(state.contest, Some(Contest::Forced(_))),
         has_stale_elr: state.has_stale_elr,
     }

@@ -2,7 +2,6 @@
 
 use engine::node::claim_metadata;
 use engine_control::quorum::unsafe_recovery::Survivor;
-use engine_metadata::metadata::elections::Contest;
 use engine_metadata::metadata::operations::Goal;
 use engine_metadata::metadata::partitions::NO_LEADER;
 use engine_runtime::io::sim::CrashKind;
@@ -127,8 +126,8 @@ fn an_unclean_election_takes_the_newest_log() {
     elect_unclean_among_two();
 }
 
-/// Copies the nodes in `order` with more records after each copy, and restores all copies as "All nodes" in the guide to
-/// recovery says. Only the nodes in `started` are started. The producers have stopped before the last copy.
+/// Copies the nodes in `order` with more records after each copy, and restores all copies. Only the nodes in `started`
+/// are started. The producers have stopped before the last copy.
 fn restore_copies(order: [i32; 3], started: &[i32]) -> Rig {
     let mut rig = Rig::start_idle(Setup::new(3, Role::Controller));
     rig.start_light_load(&[vec![1, 2, 3], vec![2, 3, 1], vec![3, 1, 2]]);
@@ -143,6 +142,12 @@ fn restore_copies(order: [i32; 3], started: &[i32]) -> Rig {
         rig.start_broker(id);
         rig.wait_for_return(id, seconds(10));
     }
+    restore(&mut rig, started);
+    rig
+}
+
+/// Replaces each disk by its copy, and follows "All nodes" in the guide to recovery for the nodes in `started`.
+fn restore(rig: &mut Rig, started: &[i32]) {
     let world = rig.cluster.world.clone();
     let with_survivor = |id: i32, is_chosen: bool| {
         let node = rig.broker(id).broker;
@@ -175,7 +180,6 @@ fn restore_copies(order: [i32; 3], started: &[i32]) -> Rig {
         }
         world.run_for(seconds(3));
     }
-    rig
 }
 
 #[test]
@@ -193,9 +197,30 @@ fn copies_of_different_ages_are_restored_in_every_order() {
 fn a_restore_waits_for_every_replica_until_the_operator_ends_the_wait() {
     let mut rig = restore_copies([1, 2, 3], &[2, 3]);
     rig.run_for(seconds(20));
-    assert!(rig.all_partitions(|state| state.leader == NO_LEADER && state.contest == Some(Contest::Restored)));
+    assert!(rig.all_partitions(|state| state.leader == NO_LEADER && state.is_restored()));
     rig.elect_unclean();
     assert!(rig.all_partitions(|state| state.leader == 3));
     rig.wait_for_return(2, seconds(10));
+    rig.finish();
+}
+
+#[test]
+#[ignore = "long"]
+fn a_restore_finds_a_log_that_was_reassigned_between_the_copies() {
+    let mut rig = Rig::start_idle(Setup::new(3, Role::Controller));
+    rig.start_light_load(&[vec![2]]);
+    rig.producers.iter().for_each(|producer| producer.stop());
+    rig.wait_for_delivery(seconds(5));
+    for id in 1..=3 {
+        if id == 3 {
+            rig.reassign(0, Some(&[1]));
+            rig.wait_for("the move", seconds(10), |rig| rig.all_partitions(|state| state.replicas == [1]));
+        }
+        rig.stop(id);
+        rig.broker(id).copy_disk();
+        rig.start_broker(id);
+    }
+    restore(&mut rig, &[1, 2, 3]);
+    rig.wait_for("the second move", seconds(10), |rig| rig.all_partitions(|state| state.replicas == [1]));
     rig.finish();
 }

@@ -27,7 +27,7 @@ impl Partition<'_> {
         let (awaited, reason) = if election.is_restored && election.compares_logs {
             let reason = "After force-standalone, any replica may have the newest log. The partition waits until all \
                           have reported, or until an unclean election.";
-            (self.unreported_or_newer(election, &state.replicas), reason)
+            (self.unreported_or_newer(election, &Vec::from_iter(election.log_ends.keys().copied())), reason)
         } else if election.is_restored {
             let reason = "After force-standalone, a replica that is out of sync may have the newest log. Below \
                           corelog.version 4, no election compares the logs.";

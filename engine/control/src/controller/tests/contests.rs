@@ -107,3 +107,27 @@ fn a_stale_elr_leads_only_once_the_operator_has_accepted_the_loss_of_the_leaders
     let state = cluster.relaxed_state();
     assert_eq!((state.leader, state.unclean_epoch), (2, NO_EPOCH));
 }
+
+#[test]
+fn a_restored_partition_whose_electable_replicas_have_other_disks_waits_for_the_operator() {
+    let mut cluster = Cluster::with_relaxed_partition();
+    cluster.fence_together(&[1, 2, 3]);
+    let contest = Some(Contest::Restored(vec![2, 3]));
+    let state = PartitionState { isr: Vec::new(), contest, ..cluster.relaxed_state() };
+    let record = MetadataRecord::Partition { topic_id: cluster.relaxed_id().topic_id, partition: 0, state };
+    let offset = cluster.controller.image().offset + 1;
+    cluster.controller.apply(&[record], offset).unwrap();
+    cluster.restart(1, 100);
+    for (id, is_disk_replaced, is_accepted) in [(2, false, true), (3, false, false), (3, true, true)] {
+        let registration = cluster.registration(id, RecoveredEnds::default());
+        let empty = Registration { directories: BTreeMap::new(), is_disk_replaced, ..registration };
+        let reply = cluster.handle(ControllerRequest::JoinCluster(empty));
+        assert_eq!(matches!(reply, ControllerReply::JoinCluster(Ok(_))), is_accepted, "{reply:?}");
+    }
+    cluster.handle(ControllerRequest::UnfenceBrokers([2, 3].into()));
+    cluster.report(1, 0, 100);
+    cluster.report(2, NO_EPOCH, 0);
+    cluster.report(3, NO_EPOCH, 0);
+    let state = cluster.relaxed_state();
+    assert_eq!((state.leader, cluster.controller.image().unclean_winner(&state)), (NO_LEADER, Some(1)));
+}

@@ -300,8 +300,12 @@ pub const MIN_REAUTHENTICATION_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a closing connection waits to send the TLS `close_notify` alert.
 pub const CLOSE_NOTIFY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a stopping node discards a client's input after its last response, if the client does not close its end.
-pub const STOP_LINGER_TIME: Duration = Duration::from_millis(200);
+/// The time between a stopping node's last response and the end of the stream. kafka-python discards the responses that
+/// it reads together with that end.
+pub const STOP_CLOSE_DELAY: Duration = Duration::from_millis(100);
+
+/// How long a stopping node discards a client's input after the end of its stream, if the client does not close its end.
+pub const STOP_LINGER_TIME: Duration = Duration::from_millis(100);
 
 /// How long a stopping node waits for its clients: once before its shards stop, so that started requests can succeed,
 /// and once afterwards, for the responses that a slow disk has delayed.

@@ -37,6 +37,7 @@ fn spawn_producer(io: &Io, mut client: Connection, partition: i32, window: usize
     io.spawn(Class::Foreground, async move {
         let request = produce(partition, if partition % 2 == 0 { -1 } else { 1 }, 100);
         let mut acknowledged = 0;
+        let mut answered_at = client.now();
         let _: Result<(), ConnectionLost> = async {
             for _ in 1..window {
                 client.send(&request, 12).await?;
@@ -45,9 +46,12 @@ fn spawn_producer(io: &Io, mut client: Connection, partition: i32, window: usize
                 let frame = client.request(&request, 12).await?;
                 let response: ProduceResponse<'_> = frame.message();
                 acknowledged += i64::from(response.responses[0].partition_responses[0].error_code == 0);
+                answered_at = client.now();
             }
         }
         .await;
+        let gap = client.now().since(answered_at);
+        assert!(gap >= Duration::from_millis(50), "the stream ended only {gap:?} after the last response");
         sender.send(acknowledged);
     });
     receiver

@@ -617,6 +617,9 @@ async fn write_responses(connection: Rc<Connection>) {
         }
     }
     connection.client.advance_state(ClientState::Disconnected);
+    if connection.broker.is_stopping() {
+        connection.broker.io().sleep(limits::STOP_CLOSE_DELAY).await;
+    }
     if connection.stream.has_tls() {
         connection.broker.io().timeout(limits::CLOSE_NOTIFY_TIMEOUT, connection.stream.send_close_notify()).await;
     }

@@ -171,7 +171,10 @@ impl EventLog {
                     && (old.replicas.len() > 1 || has_crashed)
                 {
                     // The metadata records an election by mark as clean, even if it has not waited for a replica.
-                    match old.electable().any(|replica| image.is_fenced(replica)) {
+                    let has_reported = |replica| old.log_ends.iter().any(|it| it.broker == replica);
+                    let is_awaited =
+                        |replica| image.is_fenced(replica) && !(old.has_stale_elr && has_reported(replica));
+                    match old.electable().any(is_awaited) {
                         true => {
                             topics.elected_uncleanly.add(&new.name, format_args!("{name} by broker {}", state.leader))
                         }
@@ -269,7 +272,14 @@ impl TopicChanges {
         } else if !new.is_being_reassigned() && (is_target_new || old.replicas != new.replicas) {
             self.reassignments_ended.add(topic, format_args!("{name} on {:?}", new.replicas));
         }
-        if new.unclean_epoch != old.unclean_epoch {
+        // The election of a stale ELR member is recorded as clean, but loses the last leader's records with `acks=1`.
+        let skips_last_leader = old.has_stale_elr
+            && new.leader_epoch == old.leader_epoch + 1
+            && old.leader == NO_LEADER
+            && !old.isr.is_empty()
+            && old.elr.contains(&new.leader)
+            && old.mark(new.leader).is_none();
+        if new.unclean_epoch != old.unclean_epoch || skips_last_leader {
             self.elected_uncleanly.add(topic, format_args!("{name} by broker {}", new.leader));
         }
     }

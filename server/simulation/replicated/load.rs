@@ -512,6 +512,16 @@ async fn consume(clients: Rc<Clients>, mut router: Router, partition_id: TopicPa
     }
 }
 
+/// Returns the high watermark that the leader knows, even if it cannot report the latest offset.
+pub(super) async fn high_watermark(
+    clients: &Clients,
+    router: &mut Router,
+    partition_id: TopicPartition,
+) -> Result<i64, ConnectionLost> {
+    let start = log_start_offset(router, partition_id).await?;
+    Ok(fetch(clients, router, partition_id, start, None).await?.ok_or(ConnectionLost)?.high_watermark)
+}
+
 /// Returns whether `replica` serves a Fetch without a retriable error.
 pub(super) async fn is_served_by(
     clients: &Clients,

@@ -216,12 +216,16 @@ fn leader_restarted_below_min_isr_keeps_high_watermark() {
         let partition_id = (Topic::Short, 0);
         cluster.brokers()[1..].iter().for_each(|broker| cluster.world.crash(broker.broker, CrashKind::Kill));
         cluster.world.run_for(ms(5_000));
-        let committed = clients.known.borrow().end(partition_id);
+        let acknowledged = clients.known.borrow().end(partition_id);
+        // If this broker was a follower, it has not learned of the last commits.
+        let client = ScenarioClient { cluster, clients, partition_id };
+        let committed = client.retry(async |clients, router, id| load::high_watermark(clients, router, id).await);
+        assert!(committed > acknowledged / 2, "the leader knows of only {committed} of {acknowledged} records");
         cluster.world.stop(cluster.broker);
         assert!(cluster.world.run_until(ms(30_000), || !cluster.is_running()), "the broker did not stop");
         cluster.start(2, false);
         cluster.world.run_for(ms(10_000));
-        assert_eq!(clients.known.borrow().end(partition_id), committed, "nothing is committed any more");
+        assert_eq!(clients.known.borrow().end(partition_id), acknowledged, "nothing is committed any more");
         let clients = clients.clone();
         let start = cluster.world.block_on(cluster.clients, move |io| async move {
             let mut router = clients.router(io, 0);

@@ -120,6 +120,8 @@ struct Progress {
     progressed_at: Instant,
     /// True if the link has connected again since then.
     has_reconnected: bool,
+    /// True if the link to the follower had no connection at the last tick.
+    is_link_down: bool,
     /// During a handover, when the follower last acknowledged records or was receiving some.
     gained_at: Instant,
     /// True if the follower is overdue, and no bytes have reached it even on a new connection.
@@ -175,6 +177,7 @@ impl Progress {
             trial: JoinTrial::default(),
             progressed_at: Instant::default(),
             has_reconnected: false,
+            is_link_down: false,
             gained_at: Instant::default(),
             is_cut_off: false,
             is_proposed: false,
@@ -457,6 +460,10 @@ impl Leader {
 
     pub(super) fn set_copying_backlogs(&mut self, is_copying: impl Fn(i32) -> bool) {
         self.followers.iter_mut().for_each(|it| it.is_copying_backlog = is_copying(it.peer.broker));
+    }
+
+    pub(super) fn set_links_down(&mut self, is_down: impl Fn(i32) -> bool) {
+        self.followers.iter_mut().for_each(|it| it.is_link_down = is_down(it.peer.broker));
     }
 
     /// Sends every follower a message, even if its log is complete.

@@ -424,6 +424,13 @@ impl Replica {
         }
     }
 
+    /// Tells a leader which followers' links have no connection. A handover does not wait long for such a follower.
+    pub fn set_links_down(&mut self, is_down: impl Fn(i32) -> bool) {
+        if let Role::Leader(leader) = &mut self.role {
+            leader.set_links_down(is_down);
+        }
+    }
+
     /// Has the log's compaction bounds sent to every follower, even if it needs no records.
     pub fn announce_bounds(&mut self) {
         if let Role::Leader(leader) = &mut self.role {

@@ -122,7 +122,14 @@ pub async fn metadata(broker: &Rc<Broker>, context: &RequestContext) -> Result<R
             (partition.error_code, partition.leader_id) = (ErrorCode::LeaderNotAvailable.code(), NO_LEADER);
         }
     }
-    let brokers = Broker::reachable(&image, context.listener()).map(|(broker, endpoint)| MetadataResponseBroker {
+    let mut listed = Vec::from_iter(Broker::reachable(&image, context.listener()));
+    // All brokers are fenced while a whole cluster stops. After an empty list, librdkafka can forget every address.
+    if listed.is_empty()
+        && let Some(own) = image.brokers.get(&broker.node_id())
+    {
+        listed.extend(Broker::last_endpoint(&image, own.id, context.listener()).map(|it| (&**own, it)));
+    }
+    let brokers = listed.into_iter().map(|(broker, endpoint)| MetadataResponseBroker {
         node_id: broker.id,
         host: Str::Borrowed(&endpoint.host),
         port: endpoint.port.into(),

@@ -145,7 +145,10 @@ fn stop_nodes(rig: &mut Rig, rng: &mut TestRng, ids: &[i32], tally: &mut BTreeMa
     for group in ids.chunks(*rng.pick(&[1, 1, 2, 4])) {
         count(if group.len() == 1 { STOPS_IN_TURN } else { STOPS_AT_ONCE }, true);
         count(STOPS_WITHOUT_QUORUM, !rig.has_quorum());
+        let began = rig.now();
         rig.stop_together(group);
+        // Without a quorum, a stop waits for the controller for five seconds, and then for silent brokers.
+        assert!(rig.now().since(began) < seconds(12), "the stop of {group:?} took {:?}", rig.now().since(began));
         let max_gap_ms = *rng.pick(&[1, 300, 3_000]);
         rig.cluster.world.run_for(ms(rng.below(max_gap_ms)));
         if !rig.has_quorum() {

@@ -24,10 +24,10 @@ impl Rig {
     }
 }
 
-/// Starts three nodes with Kafka's lag time, and cuts the link between the leader and the first follower two seconds
+/// Starts three nodes with Kafka's lag and session times, and cuts the link between the leader and the first follower two seconds
 /// before the return. Returns the leader, that follower, and the follower that has every record.
 fn start_with_cut_link(min_isr: Option<&'static str>) -> (Rig, [i32; 3]) {
-    let settings = &KAFKA_TIMING[..1];
+    let settings = KAFKA_TIMING;
     let mut rig =
         Rig::start_idle(Setup { settings, min_isr, policy: Policy::SettingOff, ..Setup::new(3, Role::Leader) });
     let controller = rig.controller().expect("a controller is active");

@@ -139,7 +139,7 @@ impl Leader {
         let Handover { successor, kind, target, began_at, reported_at } = *handover;
         for it in &mut self.followers {
             // A connection on which no byte arrives is closed within seconds, so one that stays open delivers bytes.
-            let is_connected = lease.is_in_contact(now, it.peer) && !it.has_reconnected;
+            let is_connected = lease.is_in_contact(now, it.peer) && !it.is_link_down && !it.has_reconnected;
             let is_refusing = it.has_storage_error || it.resumes_on_progress;
             let is_receiving =
                 is_connected && !is_refusing && now.since(it.progressed_at.max(began_at)) < MAX_TRANSFER_TIME;
@@ -184,10 +184,13 @@ impl Leader {
         log: LogView<'_>,
     ) -> ReplicatedEnds {
         let mut ends = ReplicatedEnds { running: log.durable_end, all: log.durable_end };
-        for follower in self.in_maximal_isr().chain(self.followers.iter().filter(|it| it.is_in_elr)) {
+        let in_elr = self.followers.iter().filter(|it| it.is_in_elr && !self.guard.has_stale_elr);
+        for follower in self.in_maximal_isr().chain(in_elr) {
             let end = follower.durable_end.unwrap_or(0);
             ends.all = ends.all.min(end);
-            if !follower.has_storage_error && lease.is_in_contact(now, follower.peer) {
+            // A stopping follower stores records only while it is in the ISR (stopping G8).
+            let has_left = follower.has_exited() || follower.stop_notice.is_some() && !follower.is_in_isr;
+            if !has_left && !follower.has_storage_error && lease.is_in_contact(now, follower.peer) {
                 ends.running = ends.running.min(end);
             }
         }

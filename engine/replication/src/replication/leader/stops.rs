@@ -1,7 +1,7 @@
 //! The leader's part in the clean stop of a follower, and in `acks=1` below the minimum ISR size (rules G1 to G9 in
 //! `engine/docs/replication.md`).
 //!
-//! The ISR is *short* if it is below its minimum size, or will be once its stopping followers have left.
+//! The ISR is *short* if it is below its minimum size, or will be once its stopping and fenced followers have left.
 //!
 //! Invariants:
 //! - A stopping follower gets its confirmation only when its departure fails no batch that is in the log.
@@ -42,7 +42,7 @@ pub(super) struct WriteGuard {
 }
 
 impl Progress {
-    fn has_exited(&self) -> bool {
+    pub(super) fn has_exited(&self) -> bool {
         self.stop_notice.is_some_and(|it| it.step == StopStep::Exiting && it.is_confirmed)
     }
 }
@@ -53,7 +53,7 @@ impl Leader {
         // A stopping broker first waits for a degraded one to rejoin, and stays a full member meanwhile.
         let awaits_rejoin = self.followers.iter().any(|it| it.is_unwanted && !it.is_in_isr && !it.is_fenced);
         let is_stopping = |it: &Progress| it.stop_notice.is_some() || it.is_stopping && !awaits_rejoin;
-        let mut staying = self.in_isr().filter(|it| !is_stopping(it)).count();
+        let mut staying = self.in_isr().filter(|it| !is_stopping(it) && !it.is_fenced).count();
         if planted!(StoppingFollowerCounts) {
             staying = self.in_isr().count();
         }

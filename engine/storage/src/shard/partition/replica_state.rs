@@ -196,8 +196,10 @@ impl Replicated {
         self.followers.iter().find(|follower| std::ptr::eq(&*follower.link, link))
     }
 
-    /// Tells the replica which followers' brokers are receiving a backlog.
-    pub(in crate::shard) fn update_backlogs(&mut self, now: Instant) {
+    /// Tells the replica which followers' links are down, and which followers' brokers are receiving a backlog.
+    pub(in crate::shard) fn update_links(&mut self, now: Instant) {
+        self.replica
+            .set_links_down(|broker| self.followers.iter().any(|it| it.link.broker == broker && !it.link.is_up()));
         let is_copying = |link: &Link, broker| link.broker == broker && now < link.copies_backlog_until.get();
         self.replica.set_copying_backlogs(|broker| self.followers.iter().any(|it| is_copying(&it.link, broker)));
     }

@@ -75,7 +75,7 @@ impl IsrMonitor {
             let is_isolated = replicated.replica_mut().check_isolation(now, &self.lease.contacts(), self.timeouts);
             self.context.io.stats().replication.isolated_checks.add(is_isolated.into());
             delaying.extend(replicated.replica().delaying_brokers(now));
-            replicated.update_backlogs(now);
+            replicated.update_links(now);
             let had_handover = replicated.replica().has_handover();
             let change = replicated.replica_mut().isr_change(now, log, self.timeouts);
             if !had_handover && replicated.replica().has_handover() {

@@ -2,11 +2,13 @@
 
 use engine_metadata::metadata::partitions::NO_LEADER;
 use engine_runtime::io::sim::CrashKind;
+use testkit::{CapturedLog, TestRng};
+use wire::protocol::messages::metadata::{MetadataRequest, MetadataResponse};
 
 use super::super::rig::{Rig, Role, Setup};
 use super::super::{GrayFault, seconds};
 use super::{ALL, LEADER_ONLY};
-use crate::replicated::ms;
+use crate::replicated::{Router, addresses, ms};
 
 /// Starts a cluster whose only controller is node 1. The partitions are on the other three nodes, and node 2 leads.
 fn start_with_separate_controller() -> Rig {
@@ -86,6 +88,7 @@ fn only_a_partition_with_acks_one_waits_for_its_crashed_leader() {
 #[test]
 #[ignore = "long"]
 fn an_unclean_election_takes_a_stale_elr_member_first_and_is_clean() {
+    let log = CapturedLog::start();
     let mut rig = start_with_separate_controller();
     rig.stop(3);
     rig.stop(4);
@@ -98,6 +101,7 @@ fn an_unclean_election_takes_a_stale_elr_member_first_and_is_clean() {
     rig.elect_unclean();
     let after = rig.state(LEADER_ONLY);
     assert_eq!((after.leader, after.unclean_epoch), (4, before.unclean_epoch));
+    log.assert_lines(3, &["unclean leader election in 1 partition", LEADER_ONLY]);
 }
 
 pub(crate) fn restart_needed_follower() {
@@ -124,6 +128,36 @@ fn the_stop_of_all_nodes_at_once_repeats_no_record() {
     for order in [[1, 2, 3], [3, 2, 1], [2, 3, 1]] {
         rig.stop_together(&order);
         rig.start_in_turn(&order, 500);
+        rig.wait_for_delivery(seconds(10));
+    }
+    rig.finish_without_duplicates();
+}
+
+#[test]
+#[ignore = "long"]
+fn stops_a_moment_apart_end_soon_and_no_metadata_omits_all_brokers() {
+    let assignment = [vec![1, 2, 3], vec![2, 3, 1], vec![3, 1, 2]];
+    let mut rig = start_on_slow_disks(Setup::new(3, Role::Controller), &assignment);
+    let io = rig.cluster.world.io(rig.cluster.clients, 0);
+    for id in 1..=3 {
+        let mut router = Router::new(io.clone(), addresses(&rig.cluster), TestRng::new(io.random_u64(), 0));
+        io.spawn(engine_runtime::io::Class::Foreground, async move {
+            loop {
+                if let Ok(reply) = router.request(id, MetadataRequest::default(), 12).await {
+                    assert!(!reply.message::<MetadataResponse<'_>>().brokers.is_empty(), "no broker is listed");
+                }
+                router.io.sleep(ms(20)).await;
+            }
+        });
+    }
+    for gap_ms in [0, 100, 200, 400, 800] {
+        for id in [1, 3, 2] {
+            rig.cluster.world.stop(rig.broker(id).broker);
+            rig.cluster.world.run_for(ms(gap_ms));
+        }
+        let have_exited = || rig.cluster.brokers().iter().all(|broker| !broker.is_running());
+        assert!(rig.cluster.world.run_until(seconds(9), have_exited), "the stops {gap_ms} ms apart are late");
+        rig.start_in_turn(&[1, 2, 3], 0);
         rig.wait_for_delivery(seconds(10));
     }
     rig.finish_without_duplicates();

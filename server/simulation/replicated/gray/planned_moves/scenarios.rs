@@ -99,6 +99,8 @@ fn a_drain_waits_for_the_followers() {
 #[ignore = "long"]
 fn a_degradation_waits_for_the_followers() {
     let (mut rig, [leader, ..]) = start_lagging();
+    // The backlog takes 15 to 18 seconds, and a producer that gives up earlier repeats its batch.
+    rig.producers.iter().for_each(|producer| producer.timeout_ms.set(30_000));
     rig.wait_for("the degradation", seconds(60), |rig| rig.image().is_degraded(leader));
     finish_after_replacement(rig, leader);
 }
@@ -196,7 +198,7 @@ fn a_healthy_handover_takes_less_than_50_ms_on_a_cloud_disk() {
 fn a_leader_whose_disk_hangs_in_a_handover_is_replaced() {
     let log = CapturedLog::start();
     for max_lag_ms in [None, Some("600000")] {
-        let (mut rig, [leader, ..]) = start_with(Setup { max_lag_ms, ..Setup::new(3, Role::Leader) }, 3);
+        let (mut rig, [leader, ..]) = start_with(Setup { max_lag_ms, voters: 1, ..Setup::new(3, Role::Leader) }, 3);
         rig.begin_fault(GrayFault::FrozenDisk(25_000));
         rig.run_for(ms(300));
         start_drain(&mut rig, leader);
@@ -268,7 +270,10 @@ fn writes_resume_after_the_death_of_the_successor() {
     assert_eq!(rig.state(LEADER_ONLY).leader, leader);
     rig.end_faults();
     rig.start_broker(successor);
-    finish_after_replacement(rig, leader);
+    wait_until_replaced(&mut rig, leader, seconds(90));
+    // The crash has failed the batch with `acks=all` that was waiting for the successor.
+    rig.finish();
+    assert_eq!(rig.producer(LEADER_ONLY).repeated_records(), 0);
 }
 
 #[test]
@@ -362,7 +367,8 @@ fn the_last_broker_acknowledges_nothing_once_it_is_stopping() {
     rig.cluster.world.stop(rig.broker(last).broker);
     assert!(rig.cluster.world.run_until(seconds(30), || !rig.broker(last).is_running()));
     assert!(!rig.producer(LEADER_ONLY).has_delivered_until(signalled_at + ms(200)));
-    log.assert_lines(1, &["WARN", "stopping before every electable replica", "records="]);
+    // The partition waits for this broker, so no record is at risk.
+    log.assert_lines(0, &["stopping before every electable replica"]);
 }
 
 /// Producers that resumed between two nominations would add their backlog to the second handover.

@@ -934,7 +934,7 @@ def check_durability(browser, options):
     with WebBroker(*SMALL_BROKER, "--set", "corelog.version.max=2") as broker:
         Console(browser, broker.api, options, environment).run(before_upgrade)
         assert broker.stop() == 0, broker.ending()
-        broker.command[broker.command.index("corelog.version.max=2")] = "corelog.version.max=3"
+        broker.command[broker.command.index("corelog.version.max=2")] = "corelog.version.max=4"
         broker.start()
         wait_until("the broker", broker.check_alive)
         subprocess.run([BROKER, "cluster", "upgrade", "-b", address], check=True, timeout=TIMEOUT_S)

@@ -389,6 +389,8 @@ fn old_voters_rejoin_after_force_standalone() {
         .run(&["metadata", "force-standalone", &data, &format!("--confirm={id}")])
         .expect("force-standalone succeeds on a voter");
     cluster.restart(0);
+    cluster.await_status(0, "the wait for the other replicas", |status| status["leaderless"] == 1);
+    elect_uncleanly(&cluster);
     cluster.await_status(0, "a leader", |status| {
         status["controller"] == 0 && status["unhealthy_partitions"][0]["leader"] == 0
     });

@@ -19,7 +19,7 @@ const IN_SYNC: &str = "/ready?in-sync=1";
 const AUTOMATIC: [&str; 2] = ["--set", "controller.auto.replace.disk=true"];
 const OLD_BUILD: [&str; 2] = ["--set", "corelog.version.max=1"];
 /// Makes a test build support [`Version::NEXT`].
-pub(crate) const NEXT_BUILD: [&str; 2] = ["--set", "corelog.version.max=4"];
+pub(crate) const NEXT_BUILD: [&str; 2] = ["--set", "corelog.version.max=5"];
 
 impl Cluster {
     fn of_three_with(name: u8, replicas: &[i32], flags: impl Fn(&Cluster, u8) -> Vec<String>) -> Cluster {

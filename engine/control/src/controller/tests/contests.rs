@@ -13,7 +13,7 @@ impl Cluster {
         let incarnation = self.controller.image().incarnation(broker).unwrap();
         let report = LogEndReport { broker, incarnation, end: LogEnd { epoch, offset } };
         let leader_epoch = self.relaxed_state().leader_epoch;
-        self.handle(ControllerRequest::ReportLogEnds(vec![(self.relaxed_id(), leader_epoch, report)]));
+        self.decide(ControllerRequest::ReportLogEnds(vec![(self.relaxed_id(), leader_epoch, report)]));
     }
 
     /// Leader 1 is cut off, and asks for a successor among the other two.

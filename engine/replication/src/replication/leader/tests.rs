@@ -184,10 +184,10 @@ fn a_degraded_follower_replaces_one_that_is_overdue() {
 
 #[test]
 fn a_leader_whose_data_reaches_no_follower_hands_over_before_it_shrinks() {
-    for (has_reconnected, requested) in [(true, 2), (false, 1)] {
+    for (has_reconnected, requested) in [(true, vec![2, 3]), (false, vec![1])] {
         let mut partition = Partition::new(1);
         partition.leader.followers.iter_mut().for_each(|it| it.has_reconnected = has_reconnected);
-        assert_eq!(partition.run(110, [i64::MAX; 2]), Some(vec![requested]));
+        assert_eq!(partition.run(110, [i64::MAX; 2]), Some(requested));
     }
 }
 

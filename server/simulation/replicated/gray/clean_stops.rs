@@ -68,7 +68,12 @@ impl Rig {
         let are_ready = || self.cluster.brokers().iter().all(|broker| broker.is_ready());
         assert!(self.cluster.world.run_until(seconds(60), are_ready), "the start of {ids:?} is late");
         self.wait_for("the return to all ISRs", seconds(60), |rig| {
-            rig.all_partitions(|state| state.leader != NO_LEADER && state.isr.len() == state.replicas.len())
+            // The slowest disk may get its broker degraded.
+            let image = rig.image();
+            rig.all_partitions(|state| {
+                state.leader != NO_LEADER
+                    && state.replicas.iter().all(|id| state.isr.contains(id) || image.is_degraded(*id))
+            })
         });
     }
 

@@ -4,7 +4,8 @@
 #   scripts/chaos/outages.sh [CASE...]   (all; a word such as `reads` selects each case with that part)
 #   scripts/chaos/outages.sh --list
 #     reads:FAULT      Below the minimum ISR, librdkafka, Java, a share group and Sarama read the committed records, also
-#                      with read_committed and from a compacted topic. The fault is a `failover` or a `restart`
+#                      with read_committed and from a compacted topic. The fault is a `failover`, a `restart`, or a
+#                      restart with `uncommitted` records in the log
 #     cut-link         With Kafka's lag time, a leader is drained while its first follower is cut off
 #     restore:ORDER    The nodes are copied in that order, and restored as server/docs/recovery.md says
 #     stops:KIND       Producers without idempotence lose and repeat nothing when the nodes stop `in-turn`, `at-once`,

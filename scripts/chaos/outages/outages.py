@@ -89,7 +89,7 @@ def write_for_readers(lab):
     return producer
 
 
-def reads(is_restarted, lab):
+def reads(fault, lab):
     lab.launch(flags=["--set=log.cleaner.backoff.ms=100", "--set=log.retention.check.interval.ms=100"])
     for topic in ("plain", "atomic", "compacted"):
         lab.create(topic, 1, [SICK], [SICK, 2])
@@ -104,7 +104,11 @@ def reads(is_restarted, lab):
     time.sleep(IDLE_S)
     lab.kill(SICK)
     lab.wait_for("the failover", lambda it: it["LeaderId"] == 2)
-    if is_restarted:
+    if fault == "uncommitted":
+        # The next leader epoch then begins above the high watermark, as after a failover under load.
+        for topic in lab.topics:
+            send(Producer(lab.connection() | {"acks": 1}), topic, [b"uncommitted"])
+    if fault != "failover":
         lab.kill(2)
         lab.start(2).wait_until_started(TIMEOUT_S)
     has_all = lambda values: len(values) >= RECORDS
@@ -114,7 +118,8 @@ def reads(is_restarted, lab):
         ("compacted", read(lab, "compacted", lambda it: b"last" in it)[-1:], [b"last"]),
         ("Java", read_with_java(lab, "ConsoleConsumer", "--group", "readers", "--from-beginning"), numbers(RECORDS)),
         ("share group", read_with_java(lab, "ConsoleShareConsumer", "--group", "workers"), numbers(RECORDS)),
-        ("Sarama", read_with_sarama(lab), numbers(RECORDS)),
+        # Sarama first asks for the latest offset, which such a leader cannot report.
+        *([] if fault == "uncommitted" else [("Sarama", read_with_sarama(lab), numbers(RECORDS))]),
     ]:
         lab.report(f"{client} read {len(values)} of {len(expected)}", values == expected)
 
@@ -243,8 +248,7 @@ def short_timeout(lab):
 
 ORDERS = {"".join(map(str, order)): order for order in itertools.permutations(NODES)}
 CASES = {
-    "reads:failover": partial(reads, False),
-    "reads:restart": partial(reads, True),
+    **{f"reads:{fault}": partial(reads, fault) for fault in ("failover", "restart", "uncommitted")},
     "cut-link": cut_link,
     **{f"restore:{name}": partial(restore, order) for name, order in ORDERS.items()},
     "stops:in-turn": stops_in_turn,

@@ -181,7 +181,8 @@ fn the_metadata_shows_a_deletion_once_a_fetch_has_failed() {
         // The shard must have a directory to rename.
         outage.overwrite_one_key();
         GrayFault::SlowFlush(100).begin(outage.broker(2), &[]);
-        let (cluster, name) = (outage.client.cluster, Topic::Keyed.name());
+        let cluster = outage.client.cluster;
+        let name = Topic::Keyed.name();
         let topic_id = outage.image().topic(name).expect("the topic exists").id;
         let addresses = [1, 2].map(|id| outage.broker(id).address);
         cluster.world.block_on(cluster.clients, move |io| async move {

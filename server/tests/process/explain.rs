@@ -284,7 +284,8 @@ fn throttle(cli: &Cli, topic: &str, node: i32) {
 #[ignore = "long"]
 fn brokers_fail_and_return() {
     let mut cluster = brokers(110, 3);
-    let (cli, stage) = (&cluster.cli(0), Stage(cluster.client_address(0)));
+    let cli = &cluster.cli(0);
+    let stage = Stage(cluster.client_address(0));
     stage.create("orders", &[&[0, 1, 2]], &[]);
     stage.create("clicks", &[&[1, 0]], &[]);
     stage.create("payments", &[&[2, 1]], &[]);

@@ -121,7 +121,8 @@ impl Outage<'_> {
 
     /// Restarts the only ISR member after a crash, or else after a clean stop.
     pub(super) fn restart(&self, id: i32, crash: Option<CrashKind>) {
-        let (world, broker) = (&self.client.cluster.world, self.broker(id));
+        let world = &self.client.cluster.world;
+        let broker = self.broker(id);
         match crash {
             Some(kind) => world.crash(broker.broker, kind),
             None => world.stop(broker.broker),
@@ -137,7 +138,8 @@ impl Outage<'_> {
         request: R,
         version: i16,
     ) -> R::Response<'static> {
-        let (cluster, address) = (self.client.cluster, self.broker(id).address);
+        let cluster = self.client.cluster;
+        let address = self.broker(id).address;
         cluster.world.block_on(cluster.clients, move |io| async move {
             Connection::connect(&io, address, "outage").await.call(&request, version).await
         })
@@ -156,7 +158,8 @@ impl Outage<'_> {
     }
 
     pub(super) fn produce_without_response(&self, value: u64) {
-        let (cluster, partition_id) = (self.client.cluster, self.client.partition_id);
+        let cluster = self.client.cluster;
+        let partition_id = self.client.partition_id;
         let address = self.broker(self.state().leader).address;
         cluster.world.block_on(cluster.clients, move |io| async move {
             let batch = load::batch_of(&io, &[(0, Some(value))], (-1, -1, -1), false);

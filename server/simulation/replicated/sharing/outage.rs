@@ -8,7 +8,8 @@ use crate::replicated::outages::rig::{Outage, with_outage};
 
 /// Returns the ranges that a new member acquires in its first fetch. Fails if that fetch returns an error.
 fn join_and_fetch(outage: &Outage<'_>) -> Result<Vec<(i64, i64)>, ConnectionLost> {
-    let (cluster, clients) = (outage.client.cluster, outage.client.clients.clone());
+    let cluster = outage.client.cluster;
+    let clients = outage.client.clients.clone();
     cluster.world.block_on(cluster.clients, move |io| async move {
         let mut member = Member::new(clients.clone(), clients.router(io.clone(), 0), (Topic::Kept, 0), 0);
         for _ in 0..10 {

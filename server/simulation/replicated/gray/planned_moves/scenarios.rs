@@ -99,7 +99,7 @@ fn a_drain_waits_for_the_followers() {
 #[ignore = "long"]
 fn a_degradation_waits_for_the_followers() {
     let (mut rig, [leader, ..]) = start_lagging();
-    // The backlog takes 15 to 18 seconds, and a producer that gives up earlier repeats its batch.
+    // The followers catch up in 15 to 18 seconds. A producer with a shorter timeout would send its batch twice.
     rig.producers.iter().for_each(|producer| producer.timeout_ms.set(30_000));
     rig.wait_for("the degradation", seconds(60), |rig| rig.image().is_degraded(leader));
     finish_after_replacement(rig, leader);

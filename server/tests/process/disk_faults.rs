@@ -143,6 +143,24 @@ fn a_failed_flush_ends_the_process_and_loses_nothing() {
     assert!(injected >= 4, "only {injected} flushes were tested");
 }
 
+/// io_uring cancels a read for which it cannot start a kernel thread.
+#[test]
+fn a_cancelled_read_is_no_evidence_of_corruption() {
+    let folder = Folder::new("cancelled-reads");
+    let broker = Broker::start(&folder, "").expect("the broker starts");
+    let mut client = Client::connect(broker.address).expect("the broker is listening");
+    assert_eq!(client.create_topic().expect("the broker responds"), 0);
+    assert_eq!(produce_until_failure(&mut client, 8), 8);
+    assert!(broker.stop().status.success());
+    for first in (1..30).step_by(4) {
+        // More reads in a row than the retries of an unreadable block.
+        let rules = Vec::from_iter((first..first + 6).map(|number| format!("ecanceled:read:{number}")));
+        let ended = Broker::start(&folder, &rules.join(",")).map_or_else(|it| it, Broker::stop);
+        assert!(!ended.log.contains("corrupt"), "from read {first}: {ended:?}");
+    }
+    assert!(values(&folder).into_iter().eq((0..8).map(value)));
+}
+
 #[test]
 fn short_writes_and_delays_are_survived() {
     let folder = Folder::new("short-and-slow");

@@ -1,10 +1,11 @@
-//! Classification of disk errors into three kinds, each handled differently.
+//! Classification of disk errors into four kinds, each handled differently.
 //!
-//! - *Resource exhaustion* (disk space, file descriptors, memory) is temporary. The operation is retried later.
+//! - *Resource exhaustion* (disk space, file descriptors, memory, threads) is temporary. The operation is retried later.
 //! - A failed *flush* invalidates the writes before it, even if a later flush succeeds (Rebello et al., "Can
 //!   Applications Recover from fsync Failures?", 2020). Code that relies on those writes must stop and recover from
 //!   disk.
-//! - Any other error is attributed to the one *file* that was accessed, and affects only that file's data.
+//! - An error that describes the accessed *file* affects only that file's data, which counts as damaged.
+//! - Any other error is *unknown*. The operation fails, but the error is no evidence of damage.
 
 use std::fmt;
 use std::io;
@@ -18,6 +19,27 @@ const EXHAUSTION_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// disk. Retries are 100 ms apart, so this gives one warning a minute.
 const RETRIES_PER_WARNING: u64 = 600;
 
+/// The codes by which the kernel says that a file is missing, damaged or unusable.
+const FILE_ERRORS: [i32; 16] = [
+    libc::EIO,
+    // A medium error, a failed integrity check of the device, and two forms of a corrupt filesystem.
+    libc::ENODATA,
+    libc::EILSEQ,
+    libc::EBADMSG,
+    libc::EUCLEAN,
+    libc::ENOENT,
+    libc::EEXIST,
+    libc::EISDIR,
+    libc::ENOTDIR,
+    libc::ENOTEMPTY,
+    libc::ELOOP,
+    libc::ENAMETOOLONG,
+    libc::EACCES,
+    libc::EPERM,
+    libc::EROFS,
+    libc::EFBIG,
+];
+
 /// The kind of a disk error, which determines how the error is handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DiskFault {
@@ -27,6 +49,8 @@ pub enum DiskFault {
     Flush,
     /// An error that affects only one file: it is missing, has unexpectedly shrunk, or cannot be read or written.
     File,
+    /// An error that says nothing about the file's data, such as a timeout of a network disk.
+    Unknown,
 }
 
 /// An operating system resource that has run out.
@@ -38,6 +62,8 @@ pub enum Exhausted {
     Descriptors,
     /// Memory (ENOMEM, ENOBUFS).
     Memory,
+    /// Threads. io_uring cancels an operation for which it cannot start a worker (ECANCELED).
+    Threads,
 }
 
 impl fmt::Display for Exhausted {
@@ -46,6 +72,7 @@ impl fmt::Display for Exhausted {
             Exhausted::Space => "disk space",
             Exhausted::Descriptors => "file descriptors",
             Exhausted::Memory => "memory",
+            Exhausted::Threads => "threads",
         })
     }
 }
@@ -67,10 +94,10 @@ pub(crate) fn flush_error(error: io::Error) -> io::Error {
 /// Wraps the error of a combined write and flush (RWF_DSYNC) so that it is classified as a failed flush.
 ///
 /// Resource exhaustion errors, such as ENOSPC, are returned unchanged. They occur before anything is written, so the
-/// write can be retried.
+/// write can be retried. A cancellation gives no such assurance.
 pub(super) fn durable_write_error(error: io::Error) -> io::Error {
     match DiskFault::classify(&error) {
-        DiskFault::Exhausted(_) => error,
+        DiskFault::Exhausted(exhausted) if exhausted != Exhausted::Threads => error,
         _ => flush_error(error),
     }
 }
@@ -112,6 +139,8 @@ impl DiskFault {
         match error.raw_os_error() {
             Some(libc::EMFILE | libc::ENFILE) => DiskFault::Exhausted(Exhausted::Descriptors),
             Some(libc::ENOMEM | libc::ENOBUFS) => DiskFault::Exhausted(Exhausted::Memory),
+            Some(libc::ECANCELED) => DiskFault::Exhausted(Exhausted::Threads),
+            Some(code) if !FILE_ERRORS.contains(&code) => DiskFault::Unknown,
             _ if error.kind() == io::ErrorKind::OutOfMemory => DiskFault::Exhausted(Exhausted::Memory),
             _ => DiskFault::File,
         }
@@ -171,6 +200,8 @@ mod tests {
         assert_eq!(classify(libc::EMFILE), DiskFault::Exhausted(Exhausted::Descriptors));
         assert_eq!(classify(libc::ENFILE), DiskFault::Exhausted(Exhausted::Descriptors));
         assert_eq!(classify(libc::ENOMEM), DiskFault::Exhausted(Exhausted::Memory));
+        assert_eq!(classify(libc::ECANCELED), DiskFault::Exhausted(Exhausted::Threads));
+        assert_eq!([libc::EINVAL, libc::ETIMEDOUT].map(classify), [DiskFault::Unknown; 2]);
         assert_eq!(classify(libc::EIO), DiskFault::File);
         assert_eq!(classify(libc::ENOENT), DiskFault::File);
         let flush = |code| DiskFault::classify(&flush_error(io::Error::from_raw_os_error(code)));

@@ -89,13 +89,32 @@ fn max_in_flight(kind: Kind, max_operations: usize) -> usize {
     }
 }
 
+/// Makes the kernel start a worker for file operations. A ring keeps its last worker, so a later shortage of threads
+/// only delays operations. Without any worker, the kernel would cancel them, and a cancelled flush stops the process.
+fn start_first_worker(ring: &mut IoUring) -> io::Result<()> {
+    let entry = opcode::Nop::new().build().flags(squeue::Flags::ASYNC);
+    // SAFETY: the operation refers to no memory and no descriptor.
+    unsafe { ring.submission().push(&entry) }.map_err(io::Error::other)?;
+    loop {
+        match ring.submit_and_wait(1) {
+            Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
+            _ => {}
+        }
+        match ring.completion().next().map(|completion| completion.result()) {
+            Some(0) => return Ok(()),
+            Some(code) => return Err(io::Error::from_raw_os_error(-code)),
+            None => {}
+        }
+    }
+}
+
 impl Ring {
     /// Creates a ring for the current thread, with its kernel workers restricted to `cpus` unless that is empty.
     ///
     /// # Errors
-    /// ENOSYS or EPERM if io_uring is disabled, or EINVAL if the kernel is too old.
+    /// ENOSYS or EPERM if io_uring is disabled, or EINVAL if the kernel is too old. ECANCELED if no kernel worker can start.
     pub(super) fn new(entries: u32, completions: u32, max_operations: usize, cpus: &[usize]) -> io::Result<Ring> {
-        let ring: IoUring = IoUring::builder()
+        let mut ring: IoUring = IoUring::builder()
             .setup_single_issuer()
             .setup_defer_taskrun()
             .setup_taskrun_flag()
@@ -118,6 +137,7 @@ impl Ring {
         });
         // A seccomp filter can block this call alone. Every later call treats that error as a broken invariant.
         submitter.submit()?;
+        start_first_worker(&mut ring)?;
         Ok(Ring {
             supports_no_iowait: ring.params().is_feature_no_iowait(),
             ring,

@@ -119,13 +119,20 @@ pub enum StartError {
         needed: u64,
     },
     /// Any other operating system error.
-    #[error("the thread for core {core} could not be started: {source}")]
+    #[error("the thread for core {core} could not be started: {source}{}", remedy_for(source))]
     System {
         /// The core's index.
         core: usize,
         /// The underlying operating system error.
         source: io::Error,
     },
+}
+
+fn remedy_for(error: &io::Error) -> &'static str {
+    match error.raw_os_error() {
+        Some(libc::EAGAIN | libc::ECANCELED) => "; raise the limit on threads (pids.max, TasksMax=, ulimit -u)",
+        _ => "",
+    }
 }
 
 impl StartError {

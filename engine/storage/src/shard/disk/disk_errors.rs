@@ -339,8 +339,10 @@ impl DiskHealth {
         // A full disk that does not hold the journal affects only the logs stored on it.
         let shared = self.store.journal_disk.data_dir.map(|number| self.store.data_dirs.path(number));
         let is_elsewhere = shared.is_none_or(|dir| !log.borrow().dir().starts_with(dir));
-        let is_own = |error| {
-            DiskFault::is_file_error(error) || is_elsewhere && DiskFault::exhausted(error) == Some(Exhausted::Space)
+        let is_own = |error| match DiskFault::classify(error) {
+            DiskFault::File | DiskFault::Unknown => true,
+            DiskFault::Exhausted(exhausted) => is_elsewhere && exhausted == Exhausted::Space,
+            DiskFault::Flush => false,
         };
         let mut broken = result.as_ref().is_err_and(is_own);
         if planted!(BadFileIsDiskFailure) {

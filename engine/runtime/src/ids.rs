@@ -23,6 +23,11 @@ impl PartitionId {
     pub fn to_id_string(self) -> String {
         format!("{}-{}", self.topic_id, self.partition)
     }
+
+    /// Returns a hash of this id. The tags in segment indexes depend on it.
+    pub fn checksum(self) -> u32 {
+        crc32c::crc32c_append(self.partition as u32, &self.topic_id.0)
+    }
 }
 
 /// The internal topic that stores group metadata and committed offsets.

@@ -355,6 +355,9 @@ pub enum Bug {
     /// Deliberate bug: a log uses an existing directory because the name matches, without checking which partition its
     /// `partition.metadata` file names.
     DirectoryTakenByName,
+    /// Deliberate bug: a batch of a corrupt checksum range is served if its own CRC holds, although the disk may have
+    /// written another partition's batch there.
+    SalvageTrustsBatchCrc,
     /// Deliberate bug: running out of file descriptors is treated as a fatal disk failure.
     EmfileIsDiskFailure,
     /// Deliberate bug: one segment that cannot be opened is treated as a disk failure for all partitions on the same

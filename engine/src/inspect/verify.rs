@@ -11,7 +11,7 @@ use engine_runtime::io::{Io, OpenMode};
 use engine_runtime::limits::DISK_READ_BYTES;
 use engine_storage::log::PartitionId;
 use engine_storage::log::partition::directory::{DirContents, PartitionMetadataFile, fallback_name};
-use engine_storage::log::partition::reader::verify_ranges;
+use engine_storage::log::partition::reader::find_corrupt_parts;
 use engine_storage::log::recovery::log_checkpoint::LogCheckpoint;
 use engine_storage::log::recovery::{self, ReplayStep, checkpoint};
 use engine_storage::log::segment::{self, SavedProducers, Segment, producer_snapshot, transaction_index};
@@ -252,8 +252,9 @@ async fn verify_segment(
             range.end_position() - ranges[at].position <= DISK_READ_BYTES as u64
         };
         let count = ranges[at..].iter().take_while(fits).count().max(1);
-        let intact = verify_ranges(io, &file, &ranges[at..at + count]).await?;
-        for (range, is_intact) in ranges[at..at + count].iter().zip(intact) {
+        let mut corrupt = find_corrupt_parts(io, &file, &ranges[at..at + count]).await?;
+        corrupt.retain(|part| part.end_offset > record.log_start_offset);
+        for range in &ranges[at..at + count] {
             if range.base_offset > next {
                 found.push(offsets_finding(
                     name,
@@ -262,11 +263,11 @@ async fn verify_segment(
                     "the segment has no readable records at these offsets",
                 ));
             }
-            if !is_intact && range.end_offset > record.log_start_offset {
+            for part in corrupt.extract_if(.., |part| part.position < range.end_position()) {
                 found.push(offsets_finding(
                     name,
-                    range.base_offset,
-                    range.end_offset,
+                    part.base_offset,
+                    part.end_offset,
                     "these records are corrupt (checksum mismatch)",
                 ));
             }

@@ -28,6 +28,7 @@ mod parking;
 mod prevalidation;
 mod rate_limits;
 mod reads;
+mod salvage;
 mod segments;
 mod slots;
 mod slow_path;

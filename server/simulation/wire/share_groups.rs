@@ -627,8 +627,7 @@ fn corrupt_records_are_skipped() {
         let mut next = 0;
         while next < RECORDS {
             for (_, first, last, _) in member.fetch(&[0], 500).await {
-                // The whole checksum range around the corrupt byte is lost.
-                assert!(if next == 0 { (1..=4).contains(&first) } else { first == next }, "{first} comes after {next}");
+                assert_eq!(first, next.max(1), "only the first batch is corrupt");
                 assert_eq!(member.acknowledge(0, first, last, &[ACCEPT]).await, E::None);
                 next = last + 1;
             }

@@ -170,6 +170,7 @@ impl Bug {
         Bug::LostMarkerForgotten,
         Bug::ShortFileIsTornEnd,
         Bug::DirectoryTakenByName,
+        Bug::SalvageTrustsBatchCrc,
         Bug::CheckpointAfterFailedFlush,
         Bug::OldDirectoryRemovalNotRetried,
         Bug::ReadEndsAtRemovedSegment,

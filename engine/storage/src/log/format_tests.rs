@@ -89,6 +89,7 @@ fn segments() -> Vec<Segment> {
             producers,
             sealed: number != 0,
             has_excess: number != 2,
+            owner: 0,
         }
     };
     [SavedProducers::NotSaved, SavedProducers::None, SavedProducers::InFile(28)].map(segment).into()
@@ -145,7 +146,7 @@ fn the_files_of_a_partition_match_the_golden_file() {
     let paths = [Segment::log_path, Segment::index_path, Segment::transaction_index_path, Segment::producers_path];
     let names = |segment: &Segment| paths.map(|path| format!("{}\n", path(segment, Path::new("")).display()));
     let mut range = Vec::new();
-    RANGE.encode(&mut range);
+    segments()[0].encode_index(&[RANGE], &mut range);
     let mut aborted = Vec::new();
     AbortedTransaction { producer_id: 1, first_offset: 2, last_offset: 3, last_stable_offset: 4 }.encode(&mut aborted);
     let abort = EndTransactionMarker { committed: false, producer_id: 1, producer_epoch: 2, coordinator_epoch: 3 };
@@ -162,4 +163,11 @@ fn the_files_of_a_partition_match_the_golden_file() {
         .bytes("a revoking marker", &revoking_marker(&abort, 4))
         .bytes("a reset marker", &reset_marker(4))
         .check("partition-files", Version::V1);
+}
+
+#[test]
+fn the_tags_of_an_index_match_the_golden_file() {
+    let mut entries = Vec::new();
+    segments().into_iter().for_each(|segment| segment.owned_by(ID).encode_index(&[RANGE], &mut entries));
+    Samples::default().bytes("an entry of three generations", &entries).check("index-tags", Version::V4);
 }

@@ -227,13 +227,19 @@ impl<'a> BatchView<'a> {
     /// Returns the CRC-32C of the entire batch, including the fields that the stored CRC omits. Assumes that the stored
     /// CRC is correct.
     pub fn full_crc(&self) -> u32 {
-        let (head, covered) = self.bytes.split_at(ATTRIBUTES);
-        if covered.len() < MIN_CRC_COMBINE_BYTES {
+        if self.bytes.len() - ATTRIBUTES < MIN_CRC_COMBINE_BYTES {
             return crc::of(self.bytes);
         }
-        let crc = concatenated(crc::of(head), self.crc(), covered.len());
+        let crc = self.original_full_crc();
         debug_assert_eq!(crc, crc32c::crc32c(self.bytes), "an accepted batch must match its stored CRC");
         crc
+    }
+
+    /// Returns the CRC-32C that the whole batch had when it matched its stored CRC. Reads only the first 21 bytes, so
+    /// damage to the rest does not change the result.
+    pub fn original_full_crc(&self) -> u32 {
+        let (head, covered) = self.bytes.split_at(ATTRIBUTES);
+        concatenated(crc::of(head), self.crc(), covered.len())
     }
 
     /// The attribute bits.

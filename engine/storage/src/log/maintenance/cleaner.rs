@@ -506,7 +506,7 @@ impl<'a> CompactionPass<'a> {
     async fn rewrite(&mut self, group: &[Segment]) -> io::Result<bool> {
         let first = &group[0];
         let generation = group.iter().map(|segment| segment.generation).max().unwrap_or(0) + 1;
-        let into = Segment { generation, ..Segment::new(first.base_offset) };
+        let into = Segment { generation, owner: first.owner, ..Segment::new(first.base_offset) };
         let dir = self.log.borrow().dir().to_owned();
         // A compacted segment never keeps generation 0. That is how an offset gap left by compaction is distinguished
         // from corruption.

@@ -14,7 +14,7 @@ use std::io;
 use std::ops::Range;
 
 use engine_runtime::io::buffer::{Buffer, round_down, round_up};
-use engine_runtime::io::{File, Io, OpenMode};
+use engine_runtime::io::{Io, OpenMode};
 use wire::record::batch::batches;
 use wire::record::crc;
 
@@ -38,7 +38,7 @@ pub(crate) enum RangeStatus {
 
 /// A part of a segment to repair. It is one of these:
 ///
-/// - The batches that one index entry covers with its CRC.
+/// - The corrupt batches of a checksum range, whose original CRC follows from the range's index entry.
 /// - Bytes that have no index entry, because they were already corrupt when the index was rebuilt.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct RepairRegion {
@@ -80,15 +80,6 @@ impl RepairRegion {
     }
 }
 
-/// A part of a segment to repair, together with the segment, its file and the part's index entry.
-struct LocatedRegion {
-    segment: Segment,
-    /// The segment's `.log` file; `None` if it is missing.
-    file: Option<File>,
-    range: Option<ChecksumRange>,
-    region: RepairRegion,
-}
-
 /// Checks whether the stored batches around `offset` are corrupt. A segment's index holds one CRC per range of batches;
 /// this reads and verifies the range that contains `offset`.
 ///
@@ -96,16 +87,12 @@ struct LocatedRegion {
 /// If the segment cannot be opened, or on resource exhaustion.
 pub(crate) async fn examine(io: &Io, opened: &OpenSegments, log: &SharedLog, offset: i64) -> io::Result<RangeStatus> {
     let _permit = opened.permit_for(io, log).await?;
-    let Some(LocatedRegion { file, range, region, .. }) = find(io, log, offset).await? else {
-        return Ok(RangeStatus::Unknown);
-    };
-    Ok(match file.zip(range) {
-        Some((file, range)) if reader::verify_ranges(io, &file, &[range]).await?[0] => RangeStatus::Intact,
-        _ => RangeStatus::Corrupt(region),
-    })
+    let found = find(io, log, offset).await?;
+    Ok(found.map_or(RangeStatus::Unknown, |(_, status)| status))
 }
 
-async fn find(io: &Io, log: &SharedLog, offset: i64) -> io::Result<Option<LocatedRegion>> {
+/// Returns the segment that contains `offset`, and the status of the batches there.
+async fn find(io: &Io, log: &SharedLog, offset: i64) -> io::Result<Option<(Segment, RangeStatus)>> {
     let Some(disk) = reader::plan(&log.borrow(), offset) else { return Ok(None) };
     let segment = disk.segment.clone();
     let (file, ranges) = match disk.files(io).await {
@@ -117,17 +104,22 @@ async fn find(io: &Io, log: &SharedLog, offset: i64) -> io::Result<Option<Locate
         files => files.map(|(file, ranges)| (Some(file), ranges))?,
     };
     let (before, after) = ranges.split_at(offset_index::find(&ranges, offset).min(ranges.len()));
-    let range = after.first().copied().filter(|range| range.base_offset <= offset);
-    let region = match range {
-        Some(range) => Some(RepairRegion {
-            offsets: range.base_offset..range.end_offset,
-            positions: range.position..range.end_position(),
-            crc: Some(range.crc),
-        }),
-        None => hole_between(&log.borrow(), &segment, before.last(), after.first()),
+    let Some(&range) = after.first().filter(|range| range.base_offset <= offset) else {
+        let hole = hole_between(&log.borrow(), &segment, before.last(), after.first());
+        let hole = hole.filter(|hole| hole.offsets.contains(&offset));
+        return Ok(hole.map(|hole| (segment, RangeStatus::Corrupt(hole))));
     };
-    let region = region.filter(|region| region.offsets.contains(&offset));
-    Ok(region.map(|region| LocatedRegion { segment, file, range, region }))
+    let corrupt = match file {
+        Some(file) => reader::find_corrupt_parts(io, &file, &[range]).await?,
+        None => vec![range],
+    };
+    let mut regions = corrupt.iter().map(|part| RepairRegion {
+        offsets: part.base_offset..part.end_offset,
+        positions: part.position..part.end_position(),
+        crc: Some(part.crc),
+    });
+    let region = regions.find(|region| region.offsets.contains(&offset));
+    Ok(Some((segment, region.map_or(RangeStatus::Intact, RangeStatus::Corrupt))))
 }
 
 /// Returns the hole between the index entries `before` and `after`, as a region to repair. A hole is a part of
@@ -156,7 +148,7 @@ fn hole_between(
 }
 
 /// Repairs the corrupt part of a segment that contains `offset`, by durably writing `bytes` at its start. Writes
-/// nothing unless they match its original content. Returns true if they were written.
+/// nothing unless they match its original content. Returns true if the part is intact afterwards.
 ///
 /// # Errors
 /// On a disk failure or resource exhaustion.
@@ -182,7 +174,12 @@ async fn rewrite_locked(
     bytes: &[u8],
 ) -> io::Result<bool> {
     let _permit = opened.permit_for(io, log).await?;
-    let Some(LocatedRegion { segment, region, .. }) = find(io, log, offset).await? else { return Ok(false) };
+    let (segment, region) = match find(io, log, offset).await? {
+        Some((segment, RangeStatus::Corrupt(region))) => (segment, region),
+        // An append has rewritten the last block from memory.
+        Some((_, RangeStatus::Intact)) => return Ok(true),
+        _ => return Ok(false),
+    };
     if !region.matches_original(bytes, log.borrow().leader_epochs()) {
         return Ok(false);
     }

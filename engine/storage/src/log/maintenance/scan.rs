@@ -3,14 +3,12 @@
 
 use std::io;
 use std::path::Path;
-use std::rc::Rc;
 
 use bytes::Bytes;
 use engine_runtime::io::buffer::{BLOCK, round_up};
 use engine_runtime::io::{File, Io, OpenMode};
 use engine_runtime::limits::DISK_READ_BYTES;
 use engine_runtime::stats::DiskWork;
-use wire::record::crc;
 
 use crate::log::journal::device::Device;
 use crate::log::partition::reader::OpenSegments;
@@ -22,7 +20,8 @@ use crate::log::segment::{self, Segment};
 /// Concurrent disk reads are limited by permits. A scan can take hours, so it releases its permit after each read.
 pub(crate) struct Scan {
     file: File,
-    ranges: Rc<Vec<ChecksumRange>>,
+    /// The segment's checksum ranges. One that fails its CRC is replaced by its parts.
+    ranges: Vec<ChecksumRange>,
     next: usize,
     /// The byte position in the segment file at which the next read starts. It equals `size` at the end of the scan.
     position: u64,
@@ -49,7 +48,7 @@ impl Scan {
         ranges.extend(segment.open_range);
         Ok(Scan {
             file,
-            ranges: Rc::new(ranges),
+            ranges,
             next: 0,
             position: 0,
             size: segment.size,
@@ -96,12 +95,20 @@ impl Scan {
             Some(granted) => granted.attach(bytes.freeze()),
             None => bytes.freeze(),
         };
-        let is_intact = |range: &&ChecksumRange| {
-            let from = (range.position - start) as usize;
-            bytes.get(from..from + range.length as usize).is_some_and(|bytes| crc::of(bytes) == range.crc)
-        };
-        let intact = ranges.iter().take_while(is_intact).count();
-        let Some(last) = ranges[..intact].last() else {
+        let mut parts = Vec::new();
+        let mut verified = 0;
+        for range in ranges {
+            parts.extend(range.verify(&bytes, start));
+            verified += 1;
+            if parts.len() > verified || !parts[verified - 1].is_intact {
+                break;
+            }
+        }
+        if parts.len() > verified {
+            self.ranges.splice(self.next..self.next + verified, parts.iter().map(|part| part.range));
+        }
+        let intact = parts.iter().take_while(|part| part.is_intact).count();
+        let Some(last) = parts[..intact].last().map(|part| part.range) else {
             if planted!(CleanOverCorruption) {
                 return Ok(None);
             }

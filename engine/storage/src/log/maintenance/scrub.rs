@@ -71,13 +71,16 @@ pub(crate) async fn scrub_step(
         let fits = |range: &&ChecksumRange| range.end_position() - first.position <= DISK_READ_BYTES as u64;
         let count = ranges[at..].iter().take_while(fits).count().max(1);
         let read = async |start, len| device.read(io, &file, DiskWork::Scrub, start, len).await;
-        let intact = reader::verify_ranges_with(read, &ranges[at..at + count]).await?;
-        for (range, is_intact) in ranges[at..at + count].iter().zip(intact) {
+        let corrupt = reader::find_corrupt_parts_with(read, &ranges[at..at + count]).await?;
+        let mut corrupt = corrupt.into_iter().filter(|part| part.end_offset > from).peekable();
+        for range in &ranges[at..at + count] {
             // Offsets that no checksum range covers are corrupt.
             let missing = next..range.base_offset.max(next);
-            let broken = range.base_offset.max(from)..range.end_offset;
             progress.corrupt.extend((!missing.is_empty()).then_some(missing));
-            progress.corrupt.extend((!is_intact).then_some(broken));
+            while let Some(part) = corrupt.next_if(|part| part.position < range.end_position()) {
+                log.borrow_mut().on_corruption(part.base_offset);
+                progress.corrupt.push(part.base_offset.max(from)..part.end_offset);
+            }
             progress.bytes += u64::from(range.length);
             next = range.end_offset;
         }
@@ -125,7 +128,7 @@ async fn repair_offset_index(io: &Io, log: &SharedLog, segment: &Segment, ranges
         return Ok(());
     }
     let mut entries = Vec::new();
-    ranges.iter().for_each(|range| range.encode(&mut entries));
+    segment.encode_index(ranges, &mut entries);
     let mut blocks = Buffer::copy_of(&entries);
     blocks.pad_to_block();
     index.write_at(0, blocks.freeze()).await?;

@@ -281,6 +281,7 @@ pub(super) fn plan_write<'a>(
                 Some(segment) => {
                     let is_expired = size > 0 && is_expired(log, segment, roll_timestamp(&batch, chunk.received_s));
                     is_full(log, segment, size, &batch)
+                        || log.segments.active.as_ref().is_some_and(|active| active.has_corrupt_end)
                         || may_roll_early && (is_expired || has_full_index(log, segment))
                 }
             };
@@ -342,8 +343,7 @@ fn is_full(log: &Log, segment: &Segment, size: u64, batch: &BatchView<'_>) -> bo
 /// deterministic for a given partition and segment.
 fn jitter_ms(log: &Log, base_offset: i64) -> i64 {
     let max_jitter = log.config.segment_jitter_ms.min(log.config.segment_ms);
-    let partition_hash = crc::extended(log.id.partition as u32, &log.id.topic_id.0);
-    let share = u64::from(crc::extended(partition_hash, &base_offset.to_le_bytes()));
+    let share = u64::from(crc::extended(log.id.checksum(), &base_offset.to_le_bytes()));
     ((u128::from(share) * max_jitter as u128) >> 32) as i64
 }
 
@@ -368,11 +368,12 @@ pub(super) async fn roll(io: &Io, log: &SharedLog, base_offset: i64) -> io::Resu
         made?;
         log.borrow_mut().dir_ownership = DirOwnership::Verified;
     }
-    let mut active = match ActiveSegment::create(io, &dir, Segment::new(base_offset)).await {
+    let segment = Segment::new(base_offset).owned_by(id);
+    let mut active = match ActiveSegment::create(io, &dir, segment.clone()).await {
         // The partition directory has been removed. Recreate it for the records that are still in the journal.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             directory::create_at(io, &dir, id).await?;
-            ActiveSegment::create(io, &dir, Segment::new(base_offset)).await?
+            ActiveSegment::create(io, &dir, segment).await?
         }
         active => active?,
     };

@@ -900,6 +900,14 @@ impl Log {
         self.aborted.drain(..count).collect()
     }
 
+    /// Notes that the record at `offset` is corrupt on disk, so that no further batch joins its checksum range.
+    pub(in crate::log) fn on_corruption(&mut self, offset: i64) {
+        if let Some(active) = &mut self.segments.active {
+            let open = active.segment.open_range;
+            active.has_corrupt_end |= open.is_some_and(|range| (range.base_offset..range.end_offset).contains(&offset));
+        }
+    }
+
     /// Stops appending to the last segment because its file has failed.
     pub(super) fn abandon_segment(&mut self, reason: &io::Error) {
         self.segments.abandon_last(&self.name, reason);

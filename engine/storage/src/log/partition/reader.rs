@@ -1,10 +1,11 @@
 //! Reads a log, from the recent batches in memory or from a segment. Segments are read in whole *checksum ranges*:
 //! consecutive batches that share one CRC in the index.
 //!
-//! Invariant: bytes from disk are returned only if their range matches its checksum. On a mismatch the entire range
-//! counts as corrupt. A batch's own CRC does not identify its partition, so a misdirected write could leave a valid,
-//! plausible batch of another partition.
+//! Invariant: bytes from disk are returned only if the checksum of their range vouches for them; see
+//! [`ChecksumRange::verify`]. A batch's own CRC does not identify its partition, so a misdirected write could leave a
+//! valid, plausible batch of another partition.
 
+mod corruption;
 mod oversized;
 mod read_ahead;
 mod read_cache;
@@ -18,8 +19,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use engine_runtime::io::buffer::{BLOCK, Buffer, round_up};
-use engine_runtime::io::fault::DiskFault;
+use engine_runtime::io::buffer::{BLOCK, round_up};
 use engine_runtime::io::local::{FifoLock, Notify};
 use engine_runtime::io::{File, Io, OpenMode, YieldBudget};
 use engine_runtime::limits::{CHECKSUM_RANGE_BYTES, DISK_READ_BYTES, SegmentDescriptors};
@@ -39,6 +39,9 @@ use crate::log::producers::aborted::AbortedTransaction;
 use crate::log::segment::offset_index::{self, ChecksumRange};
 use crate::log::segment::{self, Segment, SegmentName, transaction_index};
 
+pub(crate) use corruption::end_of_corruption;
+pub use corruption::find_corrupt_parts;
+pub(in crate::log) use corruption::find_corrupt_parts_with;
 pub(crate) use oversized::{WaitPolicy, find_record};
 pub(crate) use read_ahead::read_sequentially;
 
@@ -453,6 +456,10 @@ async fn read_with(
             }
             Ok(SegmentRead::Gap(end)) => offset = end,
             Ok(SegmentRead::NeedsPermit(bytes)) => needed_bytes = Some(bytes),
+            Ok(SegmentRead::Found(ReadOutcome::Corrupt)) => {
+                log.borrow_mut().on_corruption(offset);
+                return Ok(ReadOutcome::Corrupt);
+            }
             Ok(SegmentRead::Found(found)) => return Ok(found),
             Err(error) => return Err(error),
         }
@@ -654,9 +661,11 @@ impl DiskRead {
             return Ok(SegmentRead::Found(ReadOutcome::Corrupt));
         };
         let cache = Some(&opened.0.read_cache).filter(|_| cache_use == CacheUse::Shared);
-        let mut loaded: Vec<Option<Bytes>> = Vec::new();
+        // Checksum ranges or their parts, with their bytes unless they are corrupt.
+        let mut loaded: Vec<(ChecksumRange, Option<Bytes>)> = Vec::new();
         if let Some(cache) = cache {
-            loaded.extend(cache.get(self.id, self.segment.name(), ranges).await.into_iter().map(Some));
+            let cached = cache.get(self.id, self.segment.name(), ranges).await;
+            loaded.extend(ranges.iter().copied().zip(cached.into_iter().map(Some)));
             io.stats().reads.cached_bytes.add(total_length(&ranges[..loaded.len()]) as u64);
         }
         if let missing @ [first, ..] = &ranges[loaded.len()..] {
@@ -688,22 +697,29 @@ impl DiskRead {
             if cache.is_some() {
                 io.stats().reads.disk_bytes.add(len as u64);
             }
-            loaded.extend(missing.iter().map(|range| verified(&bytes, start, range)));
+            let intact: Vec<Bytes> = missing.iter().map_while(|range| verified(&bytes, start, range)).collect();
+            loaded.extend(missing.iter().copied().zip(intact.iter().cloned().map(Some)));
+            for part in missing[intact.len()..].iter().flat_map(|range| range.verify(&bytes, start)) {
+                if part.range.end_offset > offset && part.range.base_offset < end_offset {
+                    let slice = || bytes.slice_ref(part.range.bytes_in(&bytes, start));
+                    loaded.push((part.range, part.is_intact.then(slice)));
+                }
+            }
             if let Some(load) = load {
-                load.finish(loaded[ranges.len() - missing.len()..].iter().map_while(Option::clone).collect(), true);
+                load.finish(intact, true);
             }
         }
         let mut taken = BatchCollector::new(max_bytes, at_least_one);
         let is_before = |bytes: &Bytes| batches(bytes).flatten().all(|batch| batch.last_offset() < offset);
         let mut gap = None;
-        for (run, range_bytes) in ranges.iter().zip(loaded) {
+        for (run, range_bytes) in loaded {
             if let Some(range_bytes) = range_bytes {
                 if self.segment.generation > 0 && taken.is_empty() && is_before(&range_bytes) {
                     gap = Some(run.end_offset);
                     continue;
                 }
                 gap = None;
-                if !take_bounded(&mut taken, &range_bytes, run, offset, end_offset) {
+                if !take_bounded(&mut taken, &range_bytes, &run, offset, end_offset) {
                     break;
                 }
                 continue;
@@ -713,8 +729,7 @@ impl DiskRead {
             }
             // The caller reports the corruption, once for all ranges and retries.
             tracing::debug!(dir = %self.dir.display(), run.base_offset, "checksum mismatch in a segment file");
-            // Return no batch of this range: even one with a valid CRC may come from a misdirected write.
-            if taken.is_empty() {
+            if taken.is_empty() && gap.is_none() {
                 return Ok(SegmentRead::Found(ReadOutcome::Corrupt));
             }
             break;
@@ -744,30 +759,6 @@ fn verified(bytes: &Bytes, start: u64, range: &ChecksumRange) -> Option<Bytes> {
         is_intact = true;
     }
     is_intact.then(|| bytes.slice(within))
-}
-
-/// Reads the bytes that the consecutive index entries `ranges` cover, and returns for each entry whether they match its
-/// CRC.
-pub async fn verify_ranges(io: &Io, file: &File, ranges: &[ChecksumRange]) -> io::Result<Vec<bool>> {
-    verify_ranges_with(async |start, len| Ok(file.read_skipping_bad_blocks(io, start, len).await?.0), ranges).await
-}
-
-/// Like [`verify_ranges`]. `read` returns the blocks at a position, with zeros for unreadable ones.
-pub(in crate::log) async fn verify_ranges_with(
-    read: impl AsyncFn(u64, usize) -> io::Result<Buffer>,
-    ranges: &[ChecksumRange],
-) -> io::Result<Vec<bool>> {
-    let Some(first) = ranges.first() else { return Ok(Vec::new()) };
-    if ranges.len() == 1 && first.length as usize > DISK_READ_BYTES {
-        return Ok(vec![oversized::verify_in_pieces(read, first).await?]);
-    }
-    let (start, len) = aligned_span(ranges);
-    let bytes = read(start, len).await?;
-    let is_intact = |range: &ChecksumRange| {
-        let from = (range.position - start) as usize;
-        bytes.get(from..from + range.length as usize).is_some_and(|bytes| crc32c::crc32c(bytes) == range.crc)
-    };
-    Ok(ranges.iter().map(is_intact).collect())
 }
 
 /// Adds the batches in `bytes` that fall within `offset..end_offset` to `taken`, the result of a read.
@@ -844,29 +835,6 @@ pub(crate) async fn find_by_time(
             offset = batch.last_offset() + 1;
         }
     }
-}
-
-/// Returns the exclusive end of the corrupt offset range that contains `offset`.
-///
-/// # Errors
-/// On resource exhaustion or a disk failure.
-pub(crate) async fn end_of_corruption(io: &Io, log: &SharedLog, opened: &OpenSegments, offset: i64) -> io::Result<i64> {
-    if let Some((_, end)) = log.borrow().corrupt_ranges.at(offset) {
-        return Ok(end);
-    }
-    let _permit = opened.permit_for(io, log).await?;
-    let disk = plan(&log.borrow(), offset);
-    let Some(disk) = disk else { return Ok(offset + 1) };
-    let ranges = match disk.open(io, opened).await {
-        // The whole segment is lost.
-        Err(error) if DiskFault::is_file_error(&error) => return Ok(disk.segment.end_offset),
-        opened => opened?.1,
-    };
-    let range = ranges.iter().find(|range| range.end_offset > offset);
-    // Offsets that no range covers are unreadable.
-    Ok(range.map_or(disk.segment.end_offset, |range| {
-        if range.base_offset > offset { range.base_offset } else { range.end_offset }
-    }))
 }
 
 /// Returns the first local offset that clients see. The local start follows a deletion in a tiered log with a delay.

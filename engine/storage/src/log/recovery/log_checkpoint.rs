@@ -126,7 +126,7 @@ impl LogCheckpoint {
         let drained_end_offset = bytes.try_get_i64_le().ok()?;
         let flags = bytes.try_get_u8().ok()?;
         let segments = bytes.try_get_u32_le().ok()?;
-        let segments = (0..segments).map(|_| Segment::decode(bytes)).collect::<Option<_>>()?;
+        let segments = (0..segments).map(|_| Some(Segment::decode(bytes)?.owned_by(id))).collect::<Option<_>>()?;
         let producers = ProducerChanges::decode(bytes)?;
         let epochs = LeaderEpochs::decode(bytes)?;
         let corrupt_ranges = bytes.try_get_u32_le().ok()?;

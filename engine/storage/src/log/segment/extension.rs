@@ -61,14 +61,8 @@ impl SegmentExtension {
         self.aborted.extend_from_slice(aborted);
         self.skip_to(extent.position);
         self.pending.extend(self.segment.open_range.take());
-        self.pending.push(ChecksumRange {
-            base_offset: offsets.start,
-            end_offset: offsets.end,
-            position: extent.position,
-            length: extent.length,
-            crc: extent.crc,
-            max_timestamp: self.segment.max_timestamp,
-        });
+        let max_timestamp = self.segment.max_timestamp;
+        self.pending.push(ChecksumRange { max_timestamp, ..extent.to_range(offsets.clone()) });
         self.segment.size = extent.end_position();
         self.segment.end_offset = offsets.end;
     }
@@ -117,7 +111,7 @@ impl SegmentExtension {
         let start = round_down(end);
         let block = file.read_at(start as u64, BLOCK).await?;
         let Some(mut entries) = block.get(..end - start).map(<[u8]>::to_vec) else { return Ok(false) };
-        self.pending.iter().for_each(|range| range.encode(&mut entries));
+        self.segment.encode_index(&self.pending, &mut entries);
         let mut buffer = Buffer::copy_of(&entries);
         buffer.pad_to_block();
         file.write_at(start as u64, buffer.freeze()).await?;

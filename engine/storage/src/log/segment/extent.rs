@@ -3,6 +3,7 @@
 //! The journal stores an [`Extent`] in place of such batches. Recovery uses the extent to read and verify them.
 
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 
 use bytes::{Buf, BufMut, Bytes};
@@ -12,6 +13,7 @@ use engine_runtime::io::{File, Io, OpenMode};
 use engine_runtime::limits::DISK_READ_BYTES;
 use wire::record::crc;
 
+use super::offset_index::ChecksumRange;
 use super::{MAX_PLAUSIBLE_BYTES, Segment};
 
 /// The location of record batches in a segment file. Batches can be written directly to their segment instead of
@@ -56,6 +58,12 @@ impl Extent {
     /// Returns the byte position just after the last batch.
     pub(in crate::log) fn end_position(&self) -> u64 {
         self.position.saturating_add(self.length.into())
+    }
+
+    /// Returns this extent, whose batches have `offsets`, as a checksum range without a timestamp.
+    pub(super) fn to_range(self, offsets: Range<i64>) -> ChecksumRange {
+        let Extent { position, length, crc, .. } = self;
+        ChecksumRange { base_offset: offsets.start, end_offset: offsets.end, position, length, crc, max_timestamp: -1 }
     }
 
     /// Reads this extent from the partition directory `dir`. Returns `None` if its batches are missing or corrupt.
@@ -109,6 +117,17 @@ impl<'a> ExtentReader<'a> {
             return Ok(found);
         }
         Ok(found.filter(|bytes| crc::of(bytes) == extent.crc))
+    }
+
+    /// Splits `extent`, which [`ExtentReader::read`] has just found to be corrupt, into extents that are each intact or
+    /// corrupt as a whole. Returns those with some of `offsets`, each with its share of them.
+    pub(in crate::log) fn split(&self, extent: &Extent, offsets: Range<i64>) -> Vec<(Range<i64>, Extent)> {
+        let (start, blocks) = &self.window;
+        let parts = extent.to_range(offsets.clone()).verify(blocks, *start).into_iter().map(|part| {
+            let ChecksumRange { base_offset, end_offset, position, length, crc, .. } = part.range;
+            (base_offset.max(offsets.start)..end_offset.min(offsets.end), Extent { position, length, crc, ..*extent })
+        });
+        parts.filter(|(offsets, _)| !offsets.is_empty()).collect()
     }
 
     async fn open(&self, extent: &Extent) -> io::Result<Option<File>> {

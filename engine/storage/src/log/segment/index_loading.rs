@@ -80,7 +80,8 @@ pub(in crate::log) async fn read_index(
     };
     // A single `None` represents all entries beyond the end of the file.
     let entries = segment.ranges_in_file().min(read.len() / ENTRY_BYTES + 1);
-    let in_file = (0..entries).map(|index| read.get(index * ENTRY_BYTES..).and_then(ChecksumRange::decode));
+    let tag = segment.index_tag();
+    let in_file = (0..entries).map(|index| ChecksumRange::decode_tagged(read.get(index * ENTRY_BYTES..)?, tag));
     let mut ranges = Vec::with_capacity(entries + segment.pending().len());
     let (mut position, mut offset) = (0, segment.base_offset);
     for entry in in_file.chain(segment.pending().iter().copied().map(Some)) {

@@ -14,6 +14,7 @@ pub(crate) mod extent;
 mod index_loading;
 pub mod offset_index;
 pub mod producer_snapshot;
+mod salvage;
 pub mod transaction_index;
 pub mod trash;
 mod write_content;
@@ -36,15 +37,15 @@ use engine_runtime::limits::{
 use index_loading::load_or_rebuild_index;
 pub use index_loading::{is_index_intact, load_index};
 pub(super) use index_loading::{read_index, rebuild_index};
-use offset_index::{ChecksumRange, ENTRY_BYTES};
+use offset_index::{ChecksumRange, ENTRY_BYTES, NO_TAG};
 use transaction_index::{IndexWrite, LoadedTransactions};
 use wire::record::batch::{BatchView, batches};
 use wire::record::crc;
 
 use self::write_content::WriteContent;
-use crate::log::journal;
 use crate::log::journal::device::BackgroundWrite;
 use crate::log::producers::aborted::AbortedTransaction;
+use crate::log::{PartitionId, journal};
 
 /// Limits the preallocation of segment files: a segment preallocates at most the disk's free space divided by this
 /// number.
@@ -104,6 +105,8 @@ pub struct Segment {
     /// True if the segment's files still need to be shortened. The log was truncated to an offset within this segment,
     /// and the discarded data is still in the files.
     pub has_excess: bool,
+    /// A hash of the segment's partition, or 0 if the partition is unknown. Checkpoints do not store it.
+    pub owner: u32,
 }
 
 /// Whether and where a segment has a snapshot of the producer state at its base offset.
@@ -144,7 +147,24 @@ impl Segment {
             producers: SavedProducers::NotSaved,
             sealed: false,
             has_excess: false,
+            owner: 0,
         }
+    }
+
+    /// Returns this segment as one of partition `id`.
+    pub(in crate::log) fn owned_by(self, id: PartitionId) -> Segment {
+        Segment { owner: id.checksum().max(1), ..self }
+    }
+
+    /// Returns the tag of the entries in the segment's index file. It differs between partitions and between generations.
+    fn index_tag(&self) -> u32 {
+        if self.owner == 0 { NO_TAG } else { crc::extended(self.owner, &self.generation.to_le_bytes()) }
+    }
+
+    /// Appends `ranges` to `out`, as entries of the segment's index file.
+    pub(in crate::log) fn encode_index(&self, ranges: &[ChecksumRange], out: &mut Vec<u8>) {
+        let tag = self.index_tag();
+        ranges.iter().for_each(|range| range.encode(tag, out));
     }
 
     /// Returns the values that the segment's files are named after: its base offset, and the number of times that
@@ -242,14 +262,14 @@ impl Segment {
         let pending = flag_if(self.pending_ranges.is_some(), HAS_PENDING_RANGES);
         out.put_u8(own | flag_if(self.has_excess, HAS_EXCESS) | producers | pending);
         if let Some(range) = &self.open_range {
-            range.encode(out);
+            range.encode(NO_TAG, out);
         }
         if let SavedProducers::InFile(crc) = self.producers {
             out.put_u32_le(crc);
         }
         if let Some(pending) = &self.pending_ranges {
             out.put_u32_le(pending.len() as u32);
-            pending.iter().for_each(|range| range.encode(out));
+            pending.iter().for_each(|range| range.encode(NO_TAG, out));
         }
     }
 
@@ -342,6 +362,9 @@ pub(crate) struct ActiveSegment {
     pub ranges: Vec<ChecksumRange>,
     /// The transactions whose abort markers are in this segment, in marker order.
     pub aborted: Vec<AbortedTransaction>,
+    /// True if the open range was found to be corrupt. Later batches would share its fate, so they start a new segment.
+    /// Only closing the range would not do: recovery must derive the same ranges from the extents.
+    pub has_corrupt_end: bool,
     io: Io,
     dir: PathBuf,
     file: File,
@@ -366,6 +389,7 @@ impl ActiveSegment {
             segment,
             ranges: Vec::new(),
             aborted: Vec::new(),
+            has_corrupt_end: false,
             io: io.clone(),
             dir: dir.to_owned(),
             file,
@@ -394,7 +418,8 @@ impl ActiveSegment {
         let (partial, intact) = load_last_block(&file, &segment).await?;
         let indexed = if is_index_intact { segment.ranges_in_file() } else { 0 };
         segment.pending_ranges = None;
-        let mut active = ActiveSegment {
+        Ok(ActiveSegment {
+            has_corrupt_end: !intact,
             allocated: segment.size,
             is_flushed: true,
             segment,
@@ -407,12 +432,7 @@ impl ActiveSegment {
             index,
             indexed,
             partial,
-        };
-        if !intact {
-            // Confine the corruption to its checksum range: new batches start another one.
-            active.close_range();
-        }
-        Ok(active)
+        })
     }
 
     /// Prepares the write that appends `chunks`, which must hold complete batches.
@@ -544,11 +564,6 @@ impl ActiveSegment {
         (last.end_offset, self.segment.end_offset) = (end_offset, end_offset);
     }
 
-    fn close_range(&mut self) {
-        self.ranges.extend(self.segment.open_range.take());
-        self.segment.ranges = self.ranges.len() as u32;
-    }
-
     /// Records the transactions ended by newly appended abort markers.
     pub(crate) fn add_aborted(&mut self, aborted: &[AbortedTransaction]) {
         self.aborted.extend_from_slice(aborted);
@@ -605,7 +620,7 @@ impl ActiveSegment {
         let position = round_down(self.indexed * ENTRY_BYTES);
         let first = position / ENTRY_BYTES;
         let mut entries = Vec::with_capacity((self.ranges.len() - first) * ENTRY_BYTES);
-        self.ranges[first..].iter().for_each(|range| range.encode(&mut entries));
+        self.segment.encode_index(&self.ranges[first..], &mut entries);
         let mut buffer = Buffer::copy_of(&entries[position - first * ENTRY_BYTES..]);
         buffer.pad_to_block();
         (position as u64, buffer.freeze())
@@ -628,7 +643,8 @@ impl ActiveSegment {
     /// Prepares the last flush of a segment that is being rolled. The flush also truncates the files to their exact
     /// lengths. No batch may be appended afterwards. The roll survives a restart only once a checkpoint records it.
     pub(crate) fn prepare_seal(&mut self) -> SegmentSync {
-        self.close_range();
+        self.ranges.extend(self.segment.open_range.take());
+        self.segment.ranges = self.ranges.len() as u32;
         let truncate_to = Some((self.segment.size, (self.ranges.len() * ENTRY_BYTES) as u64));
         let transactions = self.transactions_write(true);
         SegmentSync { truncate_to, transactions, flushes_batches: true, ..self.prepare_sync(0) }

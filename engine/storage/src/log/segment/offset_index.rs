@@ -7,7 +7,8 @@
 //! Each entry also stores its largest timestamp, so the same file serves as the time index.
 //!
 //! An entry takes 48 bytes and has its own checksum. Appending one may rewrite the file's last block, but never changes
-//! the bytes of existing entries.
+//! the values of existing entries. An entry's *tag* identifies its segment. Without it, a misdirected block from the
+//! index of a similar partition would make intact batches look corrupt.
 
 use bytes::{Buf, BufMut};
 use engine_runtime::limits::is_plausible_count;
@@ -17,6 +18,10 @@ use wire::record::crc::{self, concatenated};
 
 /// Size of an index entry on disk, in bytes.
 pub const ENTRY_BYTES: usize = 48;
+/// The tag of an entry that fits any segment. Checkpoints have such entries, and so do the indexes of releases up to
+/// 0.3.0, which ignore the tag.
+pub(crate) const NO_TAG: u32 = 0;
+const TAG_POSITION: usize = 40;
 
 /// An index entry: about 64 KiB of consecutive, complete batches in a segment, covered by one CRC.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,7 +62,7 @@ impl ChecksumRange {
     }
 
     /// Appends the encoded index entry to `out`.
-    pub(crate) fn encode(&self, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&self, tag: u32, out: &mut Vec<u8>) {
         let start = out.len();
         out.put_i64_le(self.base_offset);
         out.put_i64_le(self.end_offset);
@@ -65,7 +70,7 @@ impl ChecksumRange {
         out.put_u32_le(self.length);
         out.put_u32_le(self.crc);
         out.put_i64_le(self.max_timestamp);
-        out.put_u32_le(0);
+        out.put_u32_le(tag);
         let crc = crc::of(&out[start..]);
         out.put_u32_le(crc);
     }
@@ -73,6 +78,12 @@ impl ChecksumRange {
     /// Decodes the index entry at the start of `bytes`. Returns `None` if it is incomplete or corrupt.
     pub fn decode(bytes: &[u8]) -> Option<ChecksumRange> {
         ChecksumRange::decode_unchecked(bytes).filter(ChecksumRange::is_plausible)
+    }
+
+    /// Like [`ChecksumRange::decode`], but also returns `None` for an entry that has another tag than `tag`.
+    pub(super) fn decode_tagged(bytes: &[u8], tag: u32) -> Option<ChecksumRange> {
+        let found = bytes.get(TAG_POSITION..)?.try_get_u32_le().ok()?;
+        if found == tag || found == NO_TAG { ChecksumRange::decode(bytes) } else { None }
     }
 
     /// Like [`ChecksumRange::decode`], but also returns an entry that is not plausible.
@@ -117,9 +128,10 @@ mod tests {
         let range =
             ChecksumRange { base_offset: 5, end_offset: 9, position: 4096, length: 70, crc: 3, max_timestamp: -1 };
         let mut bytes = Vec::new();
-        range.encode(&mut bytes);
+        range.encode(7, &mut bytes);
         assert_eq!(bytes.len(), ENTRY_BYTES);
         assert_eq!(ChecksumRange::decode(&bytes), Some(range));
+        assert_eq!([7, 8].map(|tag| ChecksumRange::decode_tagged(&bytes, tag)), [Some(range), None]);
         for bit in 0..bytes.len() * 8 {
             let mut corrupt = bytes.clone();
             corrupt[bit / 8] ^= 1 << (bit % 8);

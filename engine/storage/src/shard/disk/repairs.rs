@@ -1,7 +1,7 @@
 //! Repairs corruption with data from another replica. The read or background verification that found it waits
 //! meanwhile.
 //!
-//! The unit of repair is a checksum range: consecutive batches under one CRC. Ranges are repaired one at a time. Any
+//! The unit of repair is a run of corrupt batches within a checksum range. They are repaired one at a time. Any
 //! replica can be the source, leader or not, because [`crate::log::maintenance::repair`] verifies the bytes.
 //!
 //! If a replica that may have the data does not answer, the repair is deferred and retried in the background.

@@ -58,7 +58,7 @@ pub(crate) async fn replay_in_place(
     let mut reader = ExtentReader::new(io, &dir, &name);
     let mut lost = Vec::new();
     let mut done = 0;
-    let count = steps_in_place(steps);
+    let mut count = steps_in_place(steps);
     while done < count {
         let intact_end = log.borrow().log_end_offset();
         match &steps[done] {
@@ -69,6 +69,17 @@ pub(crate) async fn replay_in_place(
                     }
                     Some(_) => break,
                     None => {
+                        let parts = reader.split(extent, entry.base_offset..entry.end_offset);
+                        if parts.len() > 1 {
+                            let entry = *entry;
+                            let step = |(offsets, extent): (Range<i64>, Extent)| {
+                                let entry = Entry { base_offset: offsets.start, end_offset: offsets.end, ..entry };
+                                ReplayStep::Extent(entry, extent)
+                            };
+                            count += parts.len() - 1;
+                            steps.splice(done..=done, parts.into_iter().map(step));
+                            continue;
+                        }
                         replay.add_corrupt(intact_end..entry.end_offset, extent).await?;
                         lost.push(intact_end..entry.end_offset);
                     }
@@ -173,7 +184,7 @@ impl ExtentReplay<'_> {
             return Ok(());
         }
         self.finish_segment(true).await?;
-        let mut segment = Segment::new(base_offset);
+        let mut segment = Segment::new(base_offset).owned_by(self.log.borrow().id);
         let known = self.log.borrow().producers.at_drained_end();
         let name = self.log.borrow().name.clone();
         let stored = producer_snapshot::store(self.io, &name, known, self.dir, &segment).await;

@@ -21,6 +21,7 @@ use super::{IndexWrite, checksum, is_loss};
 use crate::log::producers::aborted::AbortedTransaction;
 use crate::log::producers::state::ProducerStates;
 use crate::log::segment::offset_index::ChecksumRange;
+use crate::log::segment::salvage::RangePart;
 use crate::log::segment::{self, Segment};
 
 /// Rebuilds the transaction index of the last of `segments`, which must be all of the log's segments up to that one.
@@ -120,16 +121,19 @@ async fn open(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Option<(File
 
 impl TransactionScan {
     /// Scans a segment file for aborted transactions. `ranges` is its offset index, in which each entry holds the CRC
-    /// of a run of batches. A run that fails its CRC check is skipped.
+    /// of a run of batches. Corrupt batches are skipped.
     ///
     /// `has_gaps` is true for a compacted segment. Offsets missing within a run then do not count as lost data.
     async fn scan_segment(&mut self, io: &Io, file: &File, ranges: &[ChecksumRange], has_gaps: bool) -> io::Result<()> {
         for range in ranges {
             let start = range.position - range.position % BLOCK as u64;
-            let (from, to) = ((range.position - start) as usize, (range.end_position() - start) as usize);
-            let (bytes, _) = file.read_skipping_bad_blocks(io, start, round_up(to)).await?;
-            if let Some(bytes) = bytes.get(from..to).filter(|bytes| crc32c::crc32c(bytes) == range.crc) {
-                self.scan_range(bytes, has_gaps.then_some(range.base_offset..range.end_offset));
+            let len = round_up((range.end_position() - start) as usize);
+            let (blocks, _) = file.read_skipping_bad_blocks(io, start, len).await?;
+            for RangePart { range, .. } in range.verify(&blocks, start).into_iter().filter(|part| part.is_intact) {
+                self.scan_range(
+                    range.bytes_in(&blocks, start),
+                    has_gaps.then_some(range.base_offset..range.end_offset),
+                );
             }
         }
         Ok(())

@@ -140,6 +140,7 @@ fn main() {
         run::<mirroring::Cfg>("mirroring", &which),
         run::<mirroring::pipeline::Cfg>("mirroring", &which),
         run::<mirroring::disasters::Cfg>("mirroring", &which),
+        run::<mirroring::access::Cfg>("mirroring", &which),
         run::<replication::Model>("replication", &which),
     ];
     let (count, wrong) = runs.iter().fold((0, 0), |sum, run| (sum.0 + run.0, sum.1 + run.1));

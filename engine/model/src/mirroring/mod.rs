@@ -4,6 +4,7 @@
 //! acts on its own *image* of the metadata, which may lag. A log is *settled* if every ISR member has confirmed, in the
 //! current leader epoch, that its log has the same batches and ends at the same offset. HW is the high watermark. The
 //! [`pipeline`] module models the rounds that copy group offsets, and [`disasters`] a damaged source and a short disk.
+//! [`access`] models the held denials, and a restore that loses only metadata.
 //!
 //! # Rules
 //!
@@ -56,6 +57,7 @@
 //! answers; removed tombstones and markers (M12); the drained producer state (M17); retention after sealing. A consumer
 //! is not told of records that the source itself lost below the cut.
 
+pub mod access;
 mod configs;
 pub mod disasters;
 pub mod pipeline;

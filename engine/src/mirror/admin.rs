@@ -11,11 +11,12 @@ use engine_client::error::check_with_message;
 use engine_control::controller::mirrors::{MirrorChange, SourceTopic, check_exclude_pattern, unknown_mirror};
 use engine_control::controller::topics::MAX_PARTITIONS_PER_REQUEST;
 use engine_control::controller::{ControllerReply, ControllerRequest};
-use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::configs::topic_configs::is_read_only;
 use engine_metadata::metadata::image::Topic;
-use engine_metadata::metadata::mirrors::{Mirror, Phase, StopReason, check_name};
+use engine_metadata::metadata::mirrors::{Mirror, Phase, StopReason, WriteDenial, check_name};
+use engine_metadata::metadata::{MetadataImage, features};
 use engine_runtime::io::YieldBudget;
+use engine_runtime::version::Version;
 use engine_storage::log::PartitionId;
 use engine_storage::shard::message::MirrorProgress;
 use serde::Serialize;
@@ -24,8 +25,8 @@ use wire::protocol::messages::corelog_mirrors::CorelogMirrorsRequest;
 use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use super::api::{
-    Action, Created, Cuts, DigestRequest, Digests, MAX_LISTED, MAX_NAMED_TOPICS, MAX_PAGE_PARTITIONS, MirrorList,
-    MirrorRequest, MirrorSettings, TopicOutcome, TopicPage, TopicStatus,
+    Action, Created, Cuts, Denial, DigestRequest, Digests, MAX_DENIALS, MAX_LISTED, MAX_NAMED_TOPICS,
+    MAX_PAGE_PARTITIONS, MirrorList, MirrorRequest, MirrorSettings, TopicOutcome, TopicPage, TopicStatus,
 };
 use super::patterns::Patterns;
 use super::progress::{self, partitions_of};
@@ -115,6 +116,12 @@ pub async fn serve(mirroring: &Rc<Mirroring>, request: MirrorRequest) -> Result<
         Action::Promote { topics, needs_fence } => MirrorChange::Promote(call.ids(topics)?, needs_fence),
         Action::CancelPromotion => MirrorChange::CancelPromotion,
         Action::Failover(topics) => MirrorChange::Failover(call.ids(topics)?, mirroring.io().wall_clock_ms()),
+        Action::Denials => return Ok(json(&call.denials()?)),
+        Action::DecideDenials { kept, dropped } => call.decision(&kept, &dropped)?,
+        Action::AcceptSource => {
+            call.check_level_4("--accept-source needs corelog.version 4. No step back is detected below that level.")?;
+            MirrorChange::AcceptSource
+        }
     };
     submit_one(mirroring, &name, change).await.map(|()| json(&()))
 }
@@ -251,6 +258,42 @@ impl Call<'_> {
             submit_one(self.mirroring, self.name, change).await?;
         }
         Ok(created)
+    }
+
+    fn check_level_4(&self, refusal: &'static str) -> Result<(), ApiError> {
+        if features::version(self.image) < Version::V4 {
+            return Err(ApiError::new(ErrorCode::UnsupportedVersion, refusal));
+        }
+        Ok(())
+    }
+
+    fn denials(&self) -> Result<Vec<Denial>, ApiError> {
+        self.mirror()?;
+        let with_decision = |is_dropped: bool| {
+            let held = self.image.held_denials(self.name).filter(move |(_, held)| held.is_dropped == is_dropped);
+            held.map(move |(denial, _)| Denial { topics: denial.topics.clone(), is_dropped })
+        };
+        Ok(with_decision(false).chain(with_decision(true)).take(MAX_DENIALS).collect())
+    }
+
+    fn decision(&self, kept: &[String], dropped: &[String]) -> Result<MirrorChange, ApiError> {
+        self.check_level_4(
+            "--keep-deny and --drop-deny need corelog.version 4. Run `corelog cluster upgrade`, or leave them out, and \
+             remove each fence with `corelog acl delete --deny` once its topics are writable.",
+        )?;
+        if kept.len() + dropped.len() > MAX_DENIALS {
+            return Err(invalid(format!("One request can decide on at most {MAX_DENIALS} denials.")));
+        }
+        let parse = |topics: &String| {
+            let reason = || invalid(format!("'{topics:.249}' is neither a topic's name nor a prefix followed by *."));
+            WriteDenial::parse(topics).ok_or_else(reason)
+        };
+        let kept = kept.iter().map(parse).collect::<Result<BTreeSet<_>, _>>()?;
+        let dropped = dropped.iter().map(parse).collect::<Result<BTreeSet<_>, _>>()?;
+        if let Some(both) = kept.intersection(&dropped).next() {
+            return Err(invalid(format!("The denial on {} cannot be both kept and dropped.", both.topics)));
+        }
+        Ok(MirrorChange::DecideDenials(kept, dropped))
     }
 
     fn own_topic(&self, name: &str) -> Result<(Uuid, Uuid), ApiError> {

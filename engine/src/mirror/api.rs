@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use engine_metadata::metadata::mirrors::{MirrorSettings, Stop, StopReason};
+pub use engine_metadata::metadata::mirrors::{MirrorSettings, Stop, StopReason, WriteDenial};
 
 /// The most partitions in one [`TopicPage`].
 pub const MAX_PAGE_PARTITIONS: usize = 2_000;
@@ -12,6 +12,8 @@ pub const MAX_PAGE_PARTITIONS: usize = 2_000;
 pub const MAX_LISTED: usize = 20;
 /// The most topics that one request may name.
 pub const MAX_NAMED_TOPICS: usize = 10_000;
+/// The most denials in one request or response.
+pub const MAX_DENIALS: usize = 5_000;
 
 /// A request. Each variant names the type of its response; the others respond with `null`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,6 +90,18 @@ pub enum Action {
         /// If true, only checks the topics.
         is_dry_run: bool,
     },
+    /// Returns the first [`MAX_DENIALS`] held denials as a list of [`Denial`]s, beginning with the undecided ones.
+    Denials,
+    /// Decides on denials, which the mirror need not hold yet (M16). Each is named as in [`Denial::topics`]. A
+    /// promotion, a failover and a deletion fail while a denial that they concern is undecided.
+    DecideDenials {
+        /// The denials that become ACLs of this cluster.
+        kept: Vec<String>,
+        /// The denials that do not apply here.
+        dropped: Vec<String>,
+    },
+    /// Accepts the state of a source whose metadata has stepped back (M26).
+    AcceptSource,
 }
 
 impl MirrorRequest {
@@ -95,7 +109,7 @@ impl MirrorRequest {
     pub fn is_description(&self) -> bool {
         match self {
             MirrorRequest::Status | MirrorRequest::Cuts(_) | MirrorRequest::AclSources => true,
-            MirrorRequest::Mirror(_, action) => matches!(action, Action::Topics(_)),
+            MirrorRequest::Mirror(_, action) => matches!(action, Action::Topics(_) | Action::Denials),
         }
     }
 
@@ -112,10 +126,27 @@ impl MirrorRequest {
             Action::Failover(_) => "fail over",
             Action::Resync { is_dry_run: false, .. } => "resync topics of",
             Action::Attach { is_dry_run: false, .. } => "attach topics to",
+            Action::AcceptSource => "accept the source of",
+            Action::DecideDenials { kept, dropped } => {
+                let [kept, dropped] = [kept, dropped].map(|all| {
+                    let first = Vec::from_iter(all.iter().take(MAX_LISTED).map(|topics| format!("{topics:.250}")));
+                    format!("{} [{}]", all.len(), first.join(", "))
+                });
+                return Some(format!("decide on denials of mirror {name:.64}: keep {kept}, drop {dropped}"));
+            }
             _ => return None,
         };
         Some(format!("{verb} mirror {name:.64}"))
     }
+}
+
+/// An ACL of the source that denies Write to `User:*`, and that the mirror holds without enforcing it (M16).
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Denial {
+    /// The name of a topic, or a prefix followed by `*`.
+    pub topics: String,
+    /// True if the operator has decided that the denial does not apply here.
+    pub is_dropped: bool,
 }
 
 /// The source as a new mirror finds it.
@@ -232,6 +263,10 @@ pub struct MirrorStatus {
     /// True if the source has lost or changed its history, so that no ACLs, configs or offsets are copied (M26).
     #[serde(default)]
     pub is_source_damaged: bool,
+    /// True if the mirror's user may not ask a Corelog source for the offset of its metadata, so that a restore which
+    /// loses no record is not detected (M26).
+    #[serde(default)]
+    pub is_history_hidden: bool,
     /// A clause that says why no round can complete until an operator acts, with the remedy (M14).
     #[serde(default)]
     pub obstacle: Option<String>,
@@ -261,10 +296,26 @@ pub struct MirrorStatus {
     pub some_stopped: Vec<(String, i32, Stop)>,
     /// The number of the source's topics that match but are not copied. [`Action::Topics`] lists them.
     pub ignored_topics: usize,
-    /// The number of the source's ACLs that are not copied because they may be a fence (M16).
+    /// The number of the source's ACLs that are neither copied nor held, because they are taken for a fence (M16).
     pub fences: usize,
     /// The topics of some of them. A prefix ends in `*`.
     pub some_fences: Vec<String>,
+    /// The number of [`Denial`]s.
+    #[serde(default)]
+    pub held_denials: usize,
+    /// The number of those that the operator has yet to keep or drop.
+    #[serde(default)]
+    pub undecided_denials: usize,
+    /// The topics of some of them. A prefix ends in `*`.
+    #[serde(default)]
+    pub some_undecided_denials: Vec<String>,
+    /// The number of the source's denials of Write to `User:*` that are in force here without a decision, because the
+    /// cluster could not hold them below level 4 of `corelog.version`.
+    #[serde(default)]
+    pub enforced_denials: usize,
+    /// The topics of some of them. A prefix ends in `*`.
+    #[serde(default)]
+    pub some_enforced_denials: Vec<String>,
     /// The number of ACLs that allow access to a copy here, which the source does not have and the mirror has not
     /// added.
     #[serde(default)]
@@ -395,6 +446,7 @@ mod tests {
             .with::<Digests>("the response to digests")
             .with::<Created>("the response to create")
             .with::<TopicOutcome>("the outcome of a change for one topic")
+            .with::<Denial>("an element of the response to denials")
             .check("api-mirrors");
     }
 }

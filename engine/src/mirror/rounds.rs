@@ -10,6 +10,7 @@
 mod acls;
 mod barrier;
 mod brokers;
+mod history;
 mod offsets;
 mod promotion;
 mod status;
@@ -40,7 +41,7 @@ use survey::{Survey, Surveyor, Trust};
 use wire::protocol::{ApiError, Uuid};
 
 use super::admin::submit_one;
-use super::api::MAX_LISTED;
+use super::api::{MAX_LISTED, MirrorStatus};
 use super::patterns::Patterns;
 use super::progress::{self, partitions_of};
 use super::source::{Source, SourceMetadata, describe};
@@ -85,6 +86,8 @@ struct Findings {
     /// A clause that says why no round can complete until an operator acts.
     obstacle: Option<String>,
     is_source_damaged: bool,
+    /// See [`history::HistoryChecker::is_denied`].
+    is_history_hidden: bool,
     /// The source's topics that match but are not copied, each with the reason.
     ignored_topics: BTreeMap<String, Rc<str>>,
     /// The source's last known high watermarks, each with the time of its request.
@@ -97,6 +100,8 @@ struct Findings {
     diverged: BTreeSet<Uuid>,
     /// The topics of the source's ACLs that are left out as fences.
     fences: Listed,
+    /// The topics of the source's denials of Write to every user that the mirror enforces instead of holding them.
+    enforced_denials: Listed,
     /// The ACLs that allow access to a copy, and that neither the source nor a mirror has.
     local_acls: Listed,
     share_groups: Listed,
@@ -142,6 +147,7 @@ pub(super) fn start(mirroring: &Rc<Mirroring>, name: &str, mirror: &Mirror) -> R
         topics: topics::TopicCopier::default(),
         groups: offsets::GroupReader::default(),
         surveyor: Surveyor::default(),
+        history: history::HistoryChecker::default(),
         starts: Rc::default(),
         promotion: Promotion::default(),
     };
@@ -166,6 +172,25 @@ impl Runner {
         }
     }
 
+    /// Adds the denials and the history of the source to `status`. The metadata has them without a round.
+    fn add_access(&self, image: &MetadataImage, status: &mut MirrorStatus) {
+        let findings = self.findings.borrow();
+        Listed { count: status.enforced_denials, names: status.some_enforced_denials } =
+            findings.enforced_denials.clone();
+        let mut undecided = Listed::default();
+        image.undecided_denials(&self.name).for_each(|denial| undecided.add(|| denial.topics.clone()));
+        Listed { count: status.undecided_denials, names: status.some_undecided_denials } = undecided;
+        status.held_denials = image.held_denials(&self.name).count();
+        status.is_history_hidden = findings.is_history_hidden;
+        if image.mirrors.with_step_back().any(|name| name == self.name) && !status.is_finished {
+            let clause = history::describe_step_back(&self.name);
+            status.problems.retain(|problem| *problem != clause);
+            status.problems.insert(0, clause);
+            status.problems.truncate(MAX_LISTED);
+            status.is_source_damaged = true;
+        }
+    }
+
     async fn monitor(self: Rc<Runner>) {
         let io = self.mirroring.io();
         let mut reporter = status::Reporter::new(&self);
@@ -181,7 +206,8 @@ impl Runner {
             let starts = self.findings.borrow().released_starts.clone();
             let progress = progress::ask_and_release(&self.mirroring, &image, ids, &starts).await;
             let waiting = offsets::store_when_reached(&self, &image, &progress).await;
-            let Some(snapshot) = reporter.report(&self, &image, &progress, waiting).await else { break };
+            let Some(mut snapshot) = reporter.report(&self, &image, &progress, waiting).await else { break };
+            self.add_access(&image, &mut snapshot.status);
             let snapshot = Arc::new(snapshot);
             published = Some(Arc::downgrade(&snapshot));
             *lock(&self.shared.snapshot) = Some(snapshot);
@@ -205,6 +231,7 @@ struct Rounds {
     topics: topics::TopicCopier,
     groups: offsets::GroupReader,
     surveyor: Surveyor,
+    history: history::HistoryChecker,
     /// The [`Survey::starts`] above 0, from the last round that has found an undamaged source.
     starts: Rc<BTreeMap<PartitionId, i64>>,
     promotion: Promotion,
@@ -285,18 +312,22 @@ impl Rounds {
         let patterns = &mut self.patterns.as_mut().expect("the patterns have been compiled").topics;
         let mut survey =
             Box::pin(self.surveyor.survey(&runner, &mut self.brokers, patterns, &metadata, problems)).await;
-        problems.extend(survey.damage.clone());
         self.brokers.is_pinned = true;
-        let topics =
-            self.topics.copy(&runner, &mut self.brokers, (mirror, &term), (&metadata, &survey), problems).await;
-        let image = mirroring.image();
-        let is_finished = mirror.is_final && image.mirrors.topics_of(&runner.name).all(|(_, it)| it.phase.is_sealed());
+        survey.add_history(&runner.name, Box::pin(self.history.check(&runner, &mut self.brokers, &term)).await);
+        self.brokers.is_pinned = survey.history_problem.is_none();
+        runner.findings.borrow_mut().is_history_hidden = self.history.is_denied();
+        problems.extend(survey.damage.iter().chain(&survey.history_problem).cloned());
+        // The ACLs come first, so that a new copy is never readable without the denials of its source.
+        let is_finished = mirroring.image().mirrors.is_finished(&runner.name);
         let mut acl_problem = None;
         if mirror.settings.copies_acls && !is_finished && survey.trust == Trust::Everything {
             let copied = Box::pin(acls::copy(&runner, &mut self.brokers, &term, survey.vanished.as_deref())).await;
             acl_problem = copied.err().as_ref().map(describe);
             problems.extend(acl_problem.clone());
         }
+        let topics =
+            self.topics.copy(&runner, &mut self.brokers, (mirror, &term), (&metadata, &survey), problems).await;
+        let image = mirroring.image();
         self.brokers.is_pinned = false;
         read_new_ends(&runner, &mut self.brokers, (&image, &metadata), &mut survey).await;
 
@@ -313,7 +344,7 @@ impl Rounds {
         }
         runner.findings.borrow_mut().publish(&facts, asked_at, &mut barrier);
         let mut starts = self.starts.clone();
-        if survey.damage.is_none() {
+        if survey.is_intact() {
             survey.starts.retain(|_, start| *start > 0);
             self.starts = Rc::new(std::mem::take(&mut survey.starts));
         }
@@ -321,7 +352,7 @@ impl Rounds {
             starts = self.starts.clone();
             runner.findings.borrow_mut().released_starts = starts.clone();
         }
-        if let Some(offsets) = offsets.filter(|_| survey.damage.is_none()) {
+        if let Some(offsets) = offsets.filter(|_| survey.is_intact()) {
             let mut findings = runner.findings.borrow_mut();
             if offsets.is_complete && !offsets.topics().any(|name| own_topic(&image, &runner.name, name).is_some()) {
                 findings.offsets_round = round;

@@ -15,15 +15,21 @@ import { html } from '../lib/ui.js';
 
 const TONES = { mirroring: 'ok', promoting: 'info', sealing: 'info', writable: 'neutral', stopped: 'danger' };
 
-function Notices({ mirror: { problems, promotion_wait, skipped_offsets, stranded_offsets, uncounted, is_paused } }) {
+function Notices({ mirror }) {
+  const { problems, promotion_wait, skipped_offsets, stranded_offsets, uncounted, is_paused } = mirror;
   const notice = (tone, title, text) => html`
     <${Notice} tone=${tone}><strong>${title}.</strong> <${Message} value=${`${text}.`} /><//>`;
   const skipped = `The source deleted ${format.count(skipped_offsets, 'offset')} before the mirror copied them`;
   const stranded = `The source has ${format.count(stranded_offsets, 'offset')} that are missing in the writable topics`;
   const unknown = 'The source may have records that are missing in the writable topics, and they cannot be counted now';
+  const topics = mirror.undecided_denial_topics;
+  const denials = `The source denies Write to User:* on ${topics.join(', ')}`
+    + `${mirror.undecided_denials > topics.length ? ' and others' : ''}. A promotion or a failover needs `
+    + '`--keep-deny` or `--drop-deny` for each';
   return html`
     ${problems.map((problem) => notice(is_paused ? 'warning' : 'danger', 'Problem', problem))}
     ${promotion_wait && notice('info', 'The promotion is waiting', format.capitalize(promotion_wait))}
+    ${topics.length > 0 && notice('warning', 'ACLs need a decision', denials)}
     ${skipped_offsets > 0 && notice('warning', 'Records were skipped', skipped)}
     ${stranded_offsets > 0 && notice('warning', 'Records are stranded', stranded)}
     ${uncounted > 0 && notice('warning', 'Stranded records are unknown', unknown)}`;

@@ -6,8 +6,8 @@
 use std::time::Duration;
 
 use engine::mirror::api::{
-    Action, Created, DigestRequest, Digests, MirrorList, MirrorRequest, MirrorSettings, MirrorStatus, TopicOutcome,
-    TopicPage, TopicStatus,
+    Action, Created, Denial, DigestRequest, Digests, MirrorList, MirrorRequest, MirrorSettings, MirrorStatus,
+    TopicOutcome, TopicPage, TopicStatus,
 };
 use engine_runtime::version::Version;
 use serde::de::DeserializeOwned;
@@ -169,6 +169,22 @@ impl AdminClient {
     /// Ends the copying of `topics`, or of the whole mirror, without the source. The topics then become writable.
     pub(crate) fn fail_over_mirror(&self, name: &str, topics: Option<Vec<String>>) -> AdminResult<()> {
         self.change_json_idempotent(Target::Any, API, &about(name, Action::Failover(topics)))
+    }
+
+    /// Returns the source's denials of Write to every user that the mirror holds, beginning with the undecided ones.
+    pub(crate) fn mirror_denials(&self, name: &str) -> AdminResult<Vec<Denial>> {
+        self.on_runner(|runner, _| self.read_json(runner, API, &about(name, Action::Denials)))
+    }
+
+    /// Enforces the denials on the topics `kept`, and leaves out those on the topics `dropped`.
+    pub(crate) fn decide_mirror_denials(&self, name: &str, kept: &[String], dropped: &[String]) -> AdminResult<()> {
+        let action = Action::DecideDenials { kept: kept.to_vec(), dropped: dropped.to_vec() };
+        self.change_json_idempotent(Target::Any, API, &about(name, action))
+    }
+
+    /// Lets a mirror copy the ACLs, configs and group offsets of a source whose metadata has stepped back.
+    pub(crate) fn accept_mirror_source(&self, name: &str) -> AdminResult<()> {
+        self.change_json_idempotent(Target::Any, API, &about(name, Action::AcceptSource))
     }
 
     /// Replaces local topics by empty copies.

@@ -1,6 +1,7 @@
 //! The `corelog mirror` subcommands. The brokers do the work and contact the source, so the tool holds no state.
 
 mod comparison;
+mod denials;
 mod replace;
 mod status;
 mod takeover;
@@ -13,6 +14,7 @@ use engine::mirror::api::{Created, MirrorSettings, MirrorStatus, State, TopicSta
 use engine_coordinator::coordinator::pattern::Pattern;
 use serde_json::json;
 
+use self::denials::{Decisions, DenialArgs};
 use self::replace::Replacement;
 use super::args::{ClientArgs, ConfirmArgs, Family, parse_timeout};
 use super::operations::Progress;
@@ -68,14 +70,19 @@ pub enum MirrorCommand {
     /// Make the copies writable once they have all records of the source
     ///
     /// First make the source reject producers: deny Write to User:* there, or set read.only=true on the topics of a
-    /// Corelog source. The promotion continues if this command ends
+    /// Corelog source. The promotion continues if this command ends. If the mirror copies ACLs, each one that denies
+    /// Write to User:* on a topic or a prefix needs --keep-deny or --drop-deny
     Promote(takeover::PromoteArgs),
     /// Make the copies writable at once, without the source. Records that were not copied are lost
     ///
-    /// With --dry-run, the exit status is 3 if a topic or a partition of the source has no copy
+    /// If the mirror copies ACLs, each one that denies Write to User:* on a topic or a prefix needs --keep-deny or
+    /// --drop-deny. With --dry-run, the exit status is 3 if such a decision is missing, or if a topic or a partition of
+    /// the source has no copy
     Failover {
         #[command(flatten)]
         selection: Selection,
+        #[command(flatten)]
+        denials: DenialArgs,
         #[command(flatten)]
         confirm: ConfirmArgs,
     },
@@ -144,7 +151,7 @@ pub struct CreateArgs {
 }
 
 #[derive(Debug, Args)]
-#[command(group(ArgGroup::new("change").required(true).multiple(true)))]
+#[command(group(ArgGroup::new("change").args(["keep_deny", "drop_deny"]).required(true).multiple(true)))]
 pub struct AlterArgs {
     /// The mirror
     #[arg(value_name = "MIRROR")]
@@ -183,6 +190,12 @@ pub struct AlterArgs {
     /// Copy records again. Stopped partitions repeat their checks
     #[arg(long, group = "change", conflicts_with = "pause")]
     resume: bool,
+    #[command(flatten)]
+    denials: DenialArgs,
+    /// Accept the state of a source whose metadata has returned to an older state, as after a restore. Its old ACLs,
+    /// configs and group offsets then replace the copied ones
+    #[arg(long, group = "change")]
+    accept_source: bool,
     /// Show the new settings, but change nothing
     #[arg(long)]
     dry_run: bool,
@@ -266,7 +279,9 @@ pub(super) fn run(Family { command, client }: Family<MirrorCommand>) -> Outcome 
         MirrorCommand::Sync { name, timeout } => sync(&client, &name, timeout),
         MirrorCommand::Verify(selection) => verify::run(&client, &selection),
         MirrorCommand::Promote(args) => takeover::promote(&client, &args),
-        MirrorCommand::Failover { selection, confirm } => takeover::fail_over(&client, &selection, confirm),
+        MirrorCommand::Failover { selection, denials, confirm } => {
+            takeover::fail_over(&client, &selection, &denials, confirm)
+        }
         MirrorCommand::Resync { name, topics, confirm } => {
             Replacement::Resync.run(&client, &name, topics.as_deref(), confirm)
         }
@@ -370,7 +385,12 @@ fn alter(client: &ClientArgs, args: AlterArgs) -> Outcome {
             return Err(Failure::usage(format!("{flag} is not a valid regular expression: {reason}")));
         }
     }
+    let decisions = args.denials.decisions()?;
     if !args.dry_run {
+        args.denials.submit(&admin, name)?;
+        if args.accept_source {
+            admin.accept_mirror_source(name)?;
+        }
         admin.alter_mirror(name, before, &after, new_excluded.as_deref(), args.resume)?;
     }
     client.print(
@@ -391,6 +411,12 @@ fn alter(client: &ClientArgs, args: AlterArgs) -> Outcome {
                     count(status.partitions.stopped, "stopped partition")
                 ));
             }
+            if args.accept_source {
+                lines.push(
+                    "The source's ACLs, configs and group offsets replace the copied ones, even if older.".into(),
+                );
+            }
+            lines.extend(decisions.render().map(|table| format!("\n{table}\n")));
             lines.push(if args.dry_run { DRY_RUN.to_owned() } else { format!("Changed mirror {name}.") });
             lines.join("\n")
         },
@@ -470,6 +496,8 @@ fn obstacles(status: &MirrorStatus) -> Option<String> {
 fn delete(client: &ClientArgs, name: &str, deletes_topics: bool, confirm: ConfirmArgs) -> Outcome {
     let admin = client.connect()?;
     let (mirror, mut copies) = admin.mirror_with_topics(name)?;
+    let remedy = format!("The copied permissions stay, so first run `corelog mirror alter {name}` with");
+    Decisions::default().with_held(&admin, &mirror, None)?.check_complete(&remedy)?;
     copies.retain(is_copy);
     let names = Vec::from_iter(copies.iter().map(|topic| topic.name.as_str()));
     let mut proceeds = !confirm.dry_run;
@@ -535,6 +563,8 @@ mod tests {
     #[test]
     fn contradictory_flags_are_rejected() {
         assert!(parse("alter m --pause --no-rate --groups g").is_some());
+        assert!(parse("alter m --keep-deny a,b* --drop-deny c").is_some());
+        assert!(parse("failover m --drop-deny *").is_none(), "* is no shorthand for all denials");
         for words in ["alter m", "alter m --dry-run", "alter m --pause --resume", "promote m --cancel --topics t"] {
             assert!(parse(words).is_none(), "{words}");
         }

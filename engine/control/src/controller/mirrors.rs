@@ -4,14 +4,16 @@
 //! topics and ACLs, and must have the current [`Term`] (M13). A partition's leader records positions and cuts, and must
 //! have the current leader epoch (M9).
 
+mod denials;
 mod topics;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine_metadata::metadata::acls::{AclBinding, ResourceType};
+use engine_metadata::metadata::acls::{AclBinding, Permission, ResourceType};
 use engine_metadata::metadata::configs::topic_configs::is_read_only;
 use engine_metadata::metadata::mirrors::{
-    self, Mirror, MirrorSettings, MirroredTopic, PartitionUpdate, Phase, Position, Seal, is_copied_config,
+    self, Mirror, MirrorSettings, MirroredTopic, PartitionUpdate, Phase, Position, Seal, SourceHistory, WriteDenial,
+    is_copied_config,
 };
 use engine_metadata::metadata::partitions::PartitionState;
 use engine_metadata::metadata::remote::{MAX_SAVED_PRODUCER_ID, RESTORE_PRODUCER_ID_GAP};
@@ -96,6 +98,14 @@ pub enum MirrorChange {
     /// Seals topics, each with the id of its promotion. Also continues with topics that are partly sealed. Holds
     /// the time in milliseconds.
     Seal(Term, BTreeMap<Uuid, i64>, i64),
+    /// Holds the first denials, which the source has, and forgets the second, which it no longer has (M16).
+    HoldDenials(Term, Vec<WriteDenial>, Vec<WriteDenial>),
+    /// Enforces the first denials, and drops the second. No denial is in both (M16).
+    DecideDenials(BTreeSet<WriteDenial>, BTreeSet<WriteDenial>),
+    /// Replaces the first history of the source by the second (M26).
+    History(Term, Option<SourceHistory>, SourceHistory),
+    /// Forgets the history of the source, so that its current state counts as intact (M26).
+    AcceptSource,
 }
 variants!(MirrorChange {
     1 => Create { settings, source_cluster_id, now_ms, #[since(V2)] excluded_topics },
@@ -110,7 +120,26 @@ variants!(MirrorChange {
     10 => Topics(term, topics),
     11 => Acls(term, added, removed),
     12 => Seal(term, topics, now_ms),
+    #[since(V4)]
+    13 => HoldDenials(term, found, gone),
+    #[since(V4)]
+    14 => DecideDenials(kept, dropped),
+    #[since(V4)]
+    15 => History(term, before, after),
+    #[since(V4)]
+    16 => AcceptSource,
 });
+
+impl MirrorChange {
+    /// Returns true for a change of ACLs that adds no permission.
+    pub(super) fn adds_only_denials(&self) -> bool {
+        match self {
+            MirrorChange::Acls(_, added, _) => added.iter().all(|acl| acl.rule.permission == Permission::Deny),
+            MirrorChange::HoldDenials(..) | MirrorChange::DecideDenials(..) => true,
+            _ => false,
+        }
+    }
+}
 
 type Outcome = Result<(), ApiError>;
 
@@ -140,6 +169,11 @@ async fn apply(context: &mut Context<'_>, name: &str, change: &MirrorChange, res
         let is_current = |mirror: &&Mirror| mirror.id == term.mirror_id && mirror.term + ahead == term.number;
         find().ok().filter(is_current).ok_or(ApiError::new(ErrorCode::StaleControllerEpoch, "The term has ended."))
     };
+    // A round can have read its ACLs before a failover, and the operator has not seen their denials.
+    let check_copies_acls = |term: &Term| {
+        check_term(term, 0)?;
+        if image.mirrors.is_finished(name) { Err(invalid("The mirror copies no more ACLs.")) } else { Ok(()) }
+    };
     context.yield_budget.spend(image.mirrors.topics.size()).await;
     match change {
         MirrorChange::Create { settings, source_cluster_id, now_ms, excluded_topics } => {
@@ -159,11 +193,12 @@ async fn apply(context: &mut Context<'_>, name: &str, change: &MirrorChange, res
         }
         MirrorChange::Delete(deletes_topics) => {
             find()?;
+            denials::check_decided(context, name, None).await?;
             delete(context, name, *deletes_topics).await?;
         }
         MirrorChange::Promote(selection, needs_fence) => {
             let phase = Phase::Promoting { id: image.offset, needs_fence: *needs_fence };
-            for (id, topic) in select(context, name, find()?, selection.as_ref())? {
+            for (id, topic) in select(context, name, find()?, selection.as_ref()).await? {
                 let is_unchanged =
                     matches!(topic.phase, Phase::Promoting { needs_fence: it, .. } if it == *needs_fence);
                 if !topic.phase.is_sealed() && !is_unchanged {
@@ -179,9 +214,10 @@ async fn apply(context: &mut Context<'_>, name: &str, change: &MirrorChange, res
                 return Err(invalid("No topic of the mirror is waiting for its promotion."));
             }
             store(context, name, Mirror { is_final: false, ..mirror.clone() });
+            denials::forget(context, name, |held| !held.is_on_source);
         }
         MirrorChange::Failover(selection, now_ms) => {
-            for (id, topic) in select(context, name, find()?, selection.as_ref())? {
+            for (id, topic) in select(context, name, find()?, selection.as_ref()).await? {
                 seal(context, id, topic, true, *now_ms).await;
             }
         }
@@ -193,11 +229,36 @@ async fn apply(context: &mut Context<'_>, name: &str, change: &MirrorChange, res
         MirrorChange::Claim(term) => store(context, name, Mirror { term: term.number, ..check_term(term, 1)?.clone() }),
         MirrorChange::Topics(term, list) => *results = topics::update(context, name, check_term(term, 0)?, list).await,
         MirrorChange::Acls(term, added, removed) => {
-            check_term(term, 0)?;
+            check_copies_acls(term)?;
             change_acls(context, name, added, removed).await?;
         }
-        MirrorChange::Seal(term, promotions, now_ms) => {
+        MirrorChange::HoldDenials(term, found, gone) => {
+            check_copies_acls(term)?;
+            denials::hold(context, name, found, gone);
+        }
+        MirrorChange::DecideDenials(kept, dropped) => {
+            find()?;
+            denials::decide(context, name, kept, dropped).await?;
+        }
+        MirrorChange::History(term, before, after) => {
             check_term(term, 0)?;
+            let stored = image.mirrors.histories.get(name);
+            if stored != before.as_ref() && stored != Some(after) {
+                return Err(invalid("The stored offset has changed meanwhile."));
+            }
+            set_history(context, name, Some(*after));
+        }
+        MirrorChange::AcceptSource => {
+            find()?;
+            set_history(context, name, None);
+        }
+        MirrorChange::Seal(term, promotions, now_ms) => {
+            let mirror = check_term(term, 0)?;
+            // The source can have got a denial since the promotion began.
+            if promotions.keys().any(|id| image.mirrors.is_copying(*id)) {
+                let topics = (!mirror.is_final).then(|| promotions.keys().copied().collect());
+                denials::check_decided(context, name, topics).await?;
+            }
             for (topic_id, topic) in image.mirrors.topics_of(name).filter(|(id, _)| promotions.contains_key(id)) {
                 match topic.phase {
                     Phase::Promoting { id, .. } if id == promotions[&topic_id] => {}
@@ -235,6 +296,12 @@ fn set_exclude_pattern(context: &mut Context<'_>, name: &str, pattern: &str) -> 
         context.records.push(MetadataRecord::MirrorExcludePattern { name: name.to_owned(), pattern: pattern.into() });
     }
     Ok(())
+}
+
+fn set_history(context: &mut Context<'_>, name: &str, history: Option<SourceHistory>) {
+    if context.image.mirrors.histories.get(name) != history.as_ref() {
+        context.records.push(MetadataRecord::MirrorHistory { mirror: name.to_owned(), history });
+    }
 }
 
 fn set_phase(context: &mut Context<'_>, topic_id: Uuid, topic: &MirroredTopic, phase: Phase) {
@@ -275,8 +342,9 @@ fn create(context: &mut Context<'_>, name: &str, settings: &MirrorSettings, sour
     Ok(())
 }
 
-/// Returns the topics of a mirror that `selection` names. Selecting the whole mirror makes it final.
-fn select<'a>(
+/// Returns the topics of a mirror that `selection` names, if they may become writable. Selecting the whole mirror makes
+/// it final.
+async fn select<'a>(
     context: &mut Context<'a>,
     name: &str,
     mirror: &Mirror,
@@ -288,7 +356,9 @@ fn select<'a>(
     if selected.is_empty() {
         return Err(invalid("The mirror has no such topic. See `corelog mirror status`."));
     }
-    store(context, name, Mirror { is_final: mirror.is_final || selection.is_none(), ..mirror.clone() });
+    let is_final = mirror.is_final || selection.is_none();
+    denials::check_decided(context, name, (!is_final).then(|| selected.iter().map(|(id, _)| *id).collect())).await?;
+    store(context, name, Mirror { is_final, ..mirror.clone() });
     Ok(selected)
 }
 
@@ -341,6 +411,8 @@ async fn delete(context: &mut Context<'_>, name: &str, deletes_topics: bool) -> 
     let excluded = image.mirrors.exclusions.iter().filter(|(_, owner)| *owner == name);
     context.records.extend(excluded.map(|(topic, _)| end_exclusion(topic)));
     set_exclude_pattern(context, name, "")?;
+    set_history(context, name, None);
+    denials::forget(context, name, |_| true);
     context.records.push(MetadataRecord::Mirror { name: name.to_owned(), mirror: None });
     delete_topics(context, copies.into_iter()).await
 }
@@ -417,11 +489,18 @@ async fn change_acls(context: &mut Context<'_>, name: &str, added: &[AclBinding]
     for binding in added.iter().filter(|it| !image.acls.contains(it)) {
         context.records.push(MetadataRecord::MirroredAcl { binding: binding.clone(), mirror: Some(name.to_owned()) });
     }
-    for binding in removed.iter().filter(|it| image.mirrors.acls.get(it).is_some_and(|owner| owner == name)) {
+    removed.iter().for_each(|binding| _ = remove_own_acl(context, name, binding));
+    Ok(())
+}
+
+/// Removes an ACL if the mirror `name` has added it, and returns whether it has.
+fn remove_own_acl(context: &mut Context<'_>, name: &str, binding: &AclBinding) -> bool {
+    let is_own = context.image.mirrors.acls.get(binding).is_some_and(|owner| owner == name);
+    if is_own {
         context.records.push(MetadataRecord::MirroredAcl { binding: binding.clone(), mirror: None });
         context.records.push(MetadataRecord::Acl { binding: binding.clone(), removed: true });
     }
-    Ok(())
+    is_own
 }
 
 /// Applies the updates of partition leaders, each with the leader's epoch. A leader acts on the resulting metadata and

@@ -134,6 +134,8 @@ impl MetadataLimits {
             R::CreateAcls(_) | R::AlterClientQuotas { .. } | R::AlterUserScramCredentials(_) | R::InitScram { .. } => {
                 self.setting_bytes - self.setting_bytes / 8
             }
+            // The permissions that a mirror has copied must leave space for the denials that restrict them.
+            R::ChangeMirror(_, change) if change.adds_only_denials() => self.setting_bytes - self.setting_bytes / 8,
             _ => self.config_bytes(),
         }
     }

@@ -23,6 +23,7 @@ mod contests;
 mod durability;
 mod marks;
 mod min_isr;
+mod mirror_access;
 mod operations;
 mod placement;
 mod slots;

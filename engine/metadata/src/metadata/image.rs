@@ -357,8 +357,12 @@ impl MetadataImage {
             }
             MetadataRecord::DelegationToken { id, .. } => self.tokens.get(id).map_or(0, DelegationToken::bytes),
             MetadataRecord::MirroredAcl { binding, .. } if self.mirrors.acls.contains_key(binding) => binding.bytes(),
+            MetadataRecord::MirrorDenial { mirror, denial, .. } => {
+                self.mirrors.denial(mirror, denial).map_or(0, |_| denial.binding().bytes())
+            }
             MetadataRecord::Acl { .. }
             | MetadataRecord::MirroredAcl { .. }
+            | MetadataRecord::MirrorHistory { .. }
             | MetadataRecord::Mirror { .. }
             | MetadataRecord::MirroredTopic { .. }
             | MetadataRecord::MirrorPosition { .. }
@@ -523,6 +527,8 @@ impl MetadataImage {
             MetadataRecord::MirrorSeal { id, seal: None } => drop(self.mirrors.seals.remove_mut(id)),
             MetadataRecord::MirrorExclusion { topic, mirror } => self.mirrors.set_exclusion(topic, mirror.as_deref()),
             MetadataRecord::MirrorExcludePattern { name, pattern } => self.mirrors.set_exclude_pattern(name, pattern),
+            MetadataRecord::MirrorDenial { mirror, denial, held } => self.mirrors.set_denial(mirror, denial, *held),
+            MetadataRecord::MirrorHistory { mirror, history } => self.mirrors.set_history(mirror, *history),
             MetadataRecord::MirroredAcl { binding, mirror: Some(name) } => {
                 self.mirrors.acls.insert_mut(binding.clone(), name.clone());
             }
@@ -579,8 +585,12 @@ impl MetadataImage {
 
     /// Returns the records of the ACLs, quotas, and cluster-wide and group configs.
     pub fn portable_settings(&self) -> Vec<MetadataRecord> {
+        // A restore brings back no mirror that could ask for a decision, and its copies are writable.
+        let mut acls = self.acls.clone();
+        let undecided = self.mirrors.all.keys().flat_map(|mirror| self.undecided_denials(mirror));
+        undecided.for_each(|denial| acls.insert(&denial.binding()));
         let mut records = MetadataImage {
-            acls: self.acls.clone(),
+            acls,
             quotas: self.quotas.clone(),
             cluster_configs: self.cluster_configs.clone(),
             resource_configs: self.resource_configs.clone(),
@@ -873,6 +883,8 @@ impl MetadataDelta {
             | MetadataRecord::MirroredAcl { .. }
             | MetadataRecord::MirrorExclusion { .. }
             | MetadataRecord::MirrorExcludePattern { .. }
+            | MetadataRecord::MirrorDenial { .. }
+            | MetadataRecord::MirrorHistory { .. }
             | MetadataRecord::ResourceConfig { kind: ResourceKind::ClientMetrics, .. } => {}
         }
     }

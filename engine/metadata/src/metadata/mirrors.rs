@@ -4,6 +4,9 @@
 //! Invariants: the metadata has neither the address of a source nor a secret (M1). A partition that has a [`Seal`]
 //! never copies another batch, unless its topic is attached again.
 
+mod denials;
+
+pub use denials::{HeldDenial, WriteDenial};
 use engine_runtime::ids::PartitionId;
 use engine_runtime::link::field::{fields, variants};
 use serde::{Deserialize, Serialize};
@@ -53,6 +56,29 @@ pub struct Mirror {
     pub settings: MirrorSettings,
 }
 fields!(Mirror { id, source_cluster_id, created_ms, term, is_final, settings });
+
+/// The newest state of the metadata log that a Corelog source's active controller has reported (M26).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SourceHistory {
+    /// The controller's epoch.
+    pub epoch: i32,
+    /// The high watermark of the metadata log.
+    pub offset: i64,
+    /// True if a later report had a lower epoch or offset. Only the operator resets it, because a restored source
+    /// reaches its old offset again with other changes.
+    pub has_stepped_back: bool,
+}
+fields!(SourceHistory { epoch, offset, has_stepped_back });
+
+impl SourceHistory {
+    /// Returns the history after the source has reported `later`.
+    pub fn followed_by(self, later: SourceHistory) -> SourceHistory {
+        if self.has_stepped_back || later.epoch < self.epoch || later.offset < self.offset {
+            return SourceHistory { has_stepped_back: true, ..self };
+        }
+        later
+    }
+}
 
 /// The stage of a mirrored topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -260,6 +286,10 @@ pub struct Mirrors {
     pub exclusions: Map<String, String>,
     /// The value of `--exclude-topics`, by the name of the mirror. It is never empty.
     pub exclude_patterns: Map<String, String>,
+    /// The denials that are stored without being enforced, by the name of the mirror (M16).
+    pub denials: Map<(String, WriteDenial), HeldDenial>,
+    /// By the name of the mirror. Only a Corelog source has an entry.
+    pub histories: Map<String, SourceHistory>,
 }
 
 /// Checks the name of a mirror, which is also the name of a file.
@@ -351,6 +381,27 @@ impl Mirrors {
         })
     }
 
+    /// Returns true if the whole mirror has been promoted or has failed over. It then copies no more ACLs.
+    pub fn is_finished(&self, mirror: &str) -> bool {
+        self.all.get(mirror).is_some_and(|it| it.is_final) && self.topics_of(mirror).all(|(_, it)| it.phase.is_sealed())
+    }
+
+    /// Returns the state of a denial that `mirror` holds.
+    pub fn denial(&self, mirror: &str, denial: &WriteDenial) -> Option<HeldDenial> {
+        self.denials.get(&(mirror.to_owned(), denial.clone())).copied()
+    }
+
+    /// Returns all denials that `mirror` holds.
+    pub fn denials_of<'a>(&'a self, mirror: &'a str) -> impl Iterator<Item = (&'a WriteDenial, HeldDenial)> {
+        let following = self.denials.range((mirror.to_owned(), WriteDenial { topics: String::new() })..);
+        following.take_while(move |((name, _), _)| name == mirror).map(|((_, denial), held)| (denial, *held))
+    }
+
+    /// Returns the mirrors whose source has stepped back, and has not been accepted since (M26).
+    pub fn with_step_back(&self) -> impl Iterator<Item = &str> {
+        self.histories.iter().filter(|(_, it)| it.has_stepped_back).map(|(name, _)| name.as_str())
+    }
+
     /// Returns true if `mirror` must not create `topic` again.
     pub fn excludes(&self, mirror: &str, topic: &str) -> bool {
         self.exclusions.get(topic).is_some_and(|name| name == mirror)
@@ -372,6 +423,21 @@ impl Mirrors {
         match pattern.is_empty() {
             true => drop(self.exclude_patterns.remove_mut(mirror)),
             false => self.exclude_patterns.insert_mut(mirror.to_owned(), pattern.to_owned()),
+        }
+    }
+
+    pub(super) fn set_denial(&mut self, mirror: &str, denial: &WriteDenial, held: Option<HeldDenial>) {
+        let key = (mirror.to_owned(), denial.clone());
+        match held {
+            Some(held) => self.denials.insert_mut(key, held),
+            None => drop(self.denials.remove_mut(&key)),
+        }
+    }
+
+    pub(super) fn set_history(&mut self, mirror: &str, history: Option<SourceHistory>) {
+        match history {
+            Some(history) => self.histories.insert_mut(mirror.to_owned(), history),
+            None => drop(self.histories.remove_mut(mirror)),
         }
     }
 
@@ -401,7 +467,7 @@ impl Mirrors {
 
     pub(super) fn to_records(&self) -> impl Iterator<Item = MetadataRecord> {
         use MetadataRecord as R;
-        let Mirrors { all, topics, positions, seals, acls, exclusions, exclude_patterns } = self;
+        let Mirrors { all, topics, positions, seals, acls, exclusions, exclude_patterns, denials, histories } = self;
         let pattern =
             |(name, it): (&String, &String)| R::MirrorExcludePattern { name: name.clone(), pattern: it.clone() };
         let all = all.iter().map(|(name, it)| R::Mirror { name: name.clone(), mirror: Some(Box::new(it.clone())) });
@@ -411,6 +477,12 @@ impl Mirrors {
             .chain(acls.iter().map(|(it, name)| R::MirroredAcl { binding: it.clone(), mirror: Some(name.clone()) }))
             .chain(exclusions.iter().map(|(it, by)| R::MirrorExclusion { topic: it.clone(), mirror: Some(by.clone()) }))
             .chain(exclude_patterns.iter().map(pattern))
+            .chain(denials.iter().map(|((mirror, denial), held)| R::MirrorDenial {
+                mirror: mirror.clone(),
+                denial: denial.clone(),
+                held: Some(*held),
+            }))
+            .chain(histories.iter().map(|(name, it)| R::MirrorHistory { mirror: name.clone(), history: Some(*it) }))
     }
 }
 

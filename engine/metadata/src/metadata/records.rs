@@ -18,7 +18,7 @@ use super::configs::broker_configs::is_safe_to_display;
 use super::configs::resource_configs::ResourceKind;
 use super::degraded::BrokerCondition;
 use super::elections::{Contest, LogEndReport};
-use super::mirrors::{Mirror, MirroredTopic, Position, Seal};
+use super::mirrors::{HeldDenial, Mirror, MirroredTopic, Position, Seal, SourceHistory, WriteDenial};
 use super::operations::{ActiveMove, Definition, NodeMode, Progress};
 use super::partitions::PartitionState;
 use super::quotas::Entity;
@@ -314,6 +314,22 @@ pub enum MetadataRecord {
         /// The regular expression. An empty one removes the setting.
         pattern: String,
     },
+    /// Stores a denial of a mirror's source without enforcing it, or removes it.
+    MirrorDenial {
+        /// The name of the mirror.
+        mirror: String,
+        /// The denial.
+        denial: WriteDenial,
+        /// Its complete state, or `None` to remove it.
+        held: Option<HeldDenial>,
+    },
+    /// Sets the newest known state of the metadata log of a mirror's source.
+    MirrorHistory {
+        /// The name of the mirror.
+        mirror: String,
+        /// The complete state, or `None` to accept whichever state the source reports next.
+        history: Option<SourceHistory>,
+    },
     /// Sets the condition of a registered broker.
     BrokerCondition {
         /// The broker id.
@@ -375,6 +391,10 @@ variants!(MetadataRecord {
     41 => AllowReceipts { topic_id },
     #[since(V4)]
     42 => Election { id, has_stale_elr, contest, log_ends },
+    #[since(V4)]
+    43 => MirrorDenial { mirror, denial, held },
+    #[since(V4)]
+    44 => MirrorHistory { mirror, history },
 });
 
 /// An error decoding a metadata record.

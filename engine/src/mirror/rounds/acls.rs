@@ -7,11 +7,13 @@ use anyhow::{Context, Result, bail, ensure};
 use engine_client::error::check;
 use engine_control::controller::acls::check_host;
 use engine_control::controller::mirrors::{MirrorChange, Term};
-use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::acls::{
     AclBinding, AclRule, Defect, Operation, PatternType, Permission, ResourcePattern, ResourceType,
 };
+use engine_metadata::metadata::mirrors::WriteDenial;
+use engine_metadata::metadata::{MetadataImage, features};
 use engine_runtime::io::YieldBudget;
+use engine_runtime::version::Version;
 use wire::protocol::ErrorCode;
 use wire::protocol::messages::describe_acls::DescribeAclsRequest;
 
@@ -33,13 +35,36 @@ const MAX_PREFIXED_TOPICS: usize = 16;
 /// The memory of an ACL in a set, besides its strings, in bytes.
 const ACL_BYTES: usize = 200;
 
-/// Returns true if `acl` keeps every user from writing to some topics.
-fn is_fence(AclBinding { resource, rule }: &AclBinding) -> bool {
-    resource.kind == ResourceType::Topic
-        && rule.principal == ANY_USER
-        && rule.host == "*"
-        && rule.operation == Operation::Write
-        && rule.permission == Permission::Deny
+/// The way in which a mirror takes a denial of Write to every user, which may be a fence.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Treatment {
+    /// The denial is stored for the operator's decision.
+    Hold,
+    /// The denial is copied like any other ACL. Below level 4, nothing else keeps it when the source is lost.
+    Enforce,
+    /// The denial is not stored, because it would lock out producers here.
+    LeaveOut,
+    /// The denial is in force here, and this mirror has not added it.
+    Local,
+}
+
+fn treatment(image: &MetadataImage, mirror: &str, acl: &AclBinding) -> Option<(WriteDenial, Treatment)> {
+    let denial = WriteDenial::of(acl)?;
+    let is_in_force = image.acls.contains(acl);
+    let treatment = if is_in_force && image.mirrors.acls.get(acl).is_none_or(|owner| owner != mirror) {
+        Treatment::Local
+    } else if denial.is_on_all_topics() {
+        Treatment::LeaveOut
+    } else if is_in_force && denial.covers_writable_topic(image) {
+        Treatment::Enforce
+    } else if features::version(image) >= Version::V4 {
+        Treatment::Hold
+    } else if denial.covers_writable_topic(image) {
+        Treatment::LeaveOut
+    } else {
+        Treatment::Enforce
+    };
+    Some((denial, treatment))
 }
 
 fn can_store(image: &MetadataImage, acl: &AclBinding) -> bool {
@@ -143,11 +168,17 @@ impl SourceAcls {
 
     /// Adds a denial for [`SUBSTITUTE_USER`] on the resource of each ACL that the round will not copy. With
     /// `allow.everyone.if.no.acl.found`, a resource without any ACL would be open to every user.
-    fn add_substitutes(&mut self, mirroring: &Mirroring, image: &MetadataImage, adds_allows: bool) -> Result<()> {
+    fn add_substitutes(&mut self, runner: &Runner, image: &MetadataImage, adds_allows: bool) -> Result<()> {
+        let Runner { mirroring, name: mirror, .. } = runner;
         let mut substitutes = BTreeSet::new();
-        for acl in &self.0 {
+        let mut acls = self.0.iter().peekable();
+        let mut previous = None;
+        while let Some(acl) = acls.next() {
+            let neighbours = [previous.replace(acl), acls.peek().copied()];
+            let is_lone_denial = neighbours.into_iter().flatten().all(|other| other.resource != acl.resource)
+                && treatment(image, mirror, acl).is_some_and(|(_, it)| it == Treatment::Hold);
             let is_withheld = !adds_allows && acl.rule.permission == Permission::Allow && !image.acls.contains(acl);
-            if (is_withheld || !can_store(image, acl)) && substitutes.insert(substitute_for(acl)) {
+            if (is_withheld || is_lone_denial || !can_store(image, acl)) && substitutes.insert(substitute_for(acl)) {
                 let bytes = ACL_BYTES + acl.resource.name.len() + SUBSTITUTE_USER.len();
                 mirroring.memory.grow(&mut self.1, bytes, "ACLs")?;
             }
@@ -158,10 +189,7 @@ impl SourceAcls {
 
     /// Returns true if an ACL keeps every user from writing to `topic`.
     pub(super) fn has_fence_for(&self, topic: &str) -> bool {
-        self.0.iter().filter(|acl| is_fence(acl)).any(|AclBinding { resource, .. }| match resource.pattern {
-            PatternType::Literal => resource.name == topic || resource.name == "*",
-            PatternType::Prefixed => topic.starts_with(&resource.name),
-        })
+        self.0.iter().filter_map(WriteDenial::of).any(|denial| denial.covers(topic))
     }
 }
 
@@ -208,7 +236,7 @@ pub(super) async fn copy(
     // The substitutes that keep resources closed between the removal of an Allow and the addition of its successor.
     let mut guards = BTreeSet::new();
     if image.broker_values(&mirroring.core.config().settings).boolean("allow.everyone.if.no.acl.found") {
-        source.add_substitutes(mirroring, &image, adds_allows)?;
+        source.add_substitutes(runner, &image, adds_allows)?;
         for (acl, _) in image.mirrors.acls.iter().filter(|(_, owner)| **owner == runner.name) {
             if acl.rule.permission == Permission::Allow && !source.0.contains(acl) {
                 mirroring.memory.grow(&mut source.1, ACL_BYTES + acl.resource.name.len(), "ACLs")?;
@@ -218,11 +246,21 @@ pub(super) async fn copy(
         guards.retain(|guard| !source.0.contains(guard) && !image.acls.contains(guard));
     }
     let mut fences = Listed::default();
-    for AclBinding { resource, .. } in source.0.iter().filter(|acl| is_fence(acl) && !image.acls.contains(acl)) {
-        fences.add(|| {
-            format!("{:.249}{}", resource.name, if resource.pattern == PatternType::Prefixed { "*" } else { "" })
-        });
+    let mut enforced_denials = Listed::default();
+    let mut found_denials = Vec::new();
+    for (denial, treatment) in source.0.iter().filter_map(|acl| treatment(&image, &runner.name, acl)) {
+        yield_budget.spend(1).await;
+        let is_held = image.mirrors.denial(&runner.name, &denial).is_some_and(|held| held.is_on_source);
+        match treatment {
+            Treatment::Hold if !is_held => found_denials.push(denial),
+            Treatment::Hold | Treatment::Local => {}
+            Treatment::Enforce => enforced_denials.add(|| denial.topics),
+            Treatment::LeaveOut => fences.add(|| denial.topics),
+        }
     }
+    let held = image.mirrors.denials_of(&runner.name).filter(|(_, held)| held.is_on_source).map(|(denial, _)| denial);
+    let gone_denials = Vec::from_iter(held.filter(|denial| !source.0.contains(&denial.binding())).cloned());
+    mirroring.memory.grow(&mut source.1, (found_denials.len() + gone_denials.len()) * 2 * ACL_BYTES, "ACLs")?;
     let mut local_acls = Listed::default();
     for acl in image.acls.iter().filter(|acl| acl.rule.permission == Permission::Allow) {
         yield_budget.spend(1).await;
@@ -234,24 +272,28 @@ pub(super) async fn copy(
         }
     }
     runner.findings.borrow_mut().fences = fences;
+    runner.findings.borrow_mut().enforced_denials = enforced_denials;
     runner.findings.borrow_mut().local_acls = local_acls;
     let change = async |adds: bool, permission: Permission| {
         yield_budget.spend(source.0.len() + image.mirrors.acls.size()).await;
-        let is_missing =
-            |acl: &&AclBinding| adds && !is_fence(acl) && !image.acls.contains(acl) && can_store(&image, acl);
+        let is_copied =
+            |acl: &&AclBinding| treatment(&image, &runner.name, acl).is_none_or(|(_, it)| it == Treatment::Enforce);
+        let missing = source.0.iter().filter(|acl| adds && !image.acls.contains(acl) && can_store(&image, acl));
         let owned = image.mirrors.acls.iter().filter(|(_, owner)| !adds && **owner == runner.name);
         let obsolete = owned.map(|(acl, _)| acl).filter(|acl| !source.0.contains(acl));
-        let changed = source.0.iter().filter(is_missing).chain(obsolete);
+        let changed = missing.filter(is_copied).chain(obsolete);
         let changed = Vec::from_iter(changed.filter(|acl| acl.rule.permission == permission));
         submit(runner, term, adds, &changed).await
     };
     let denied = change(true, Permission::Deny).await;
+    let held = hold(runner, term, true, &found_denials).await;
     submit(runner, term, true, &Vec::from_iter(&guards)).await?;
     change(false, Permission::Allow).await?;
-    denied?;
+    denied.and(held)?;
     if adds_allows {
         change(true, Permission::Allow).await?;
         change(false, Permission::Deny).await?;
+        hold(runner, term, false, &gone_denials).await?;
     }
     if let Some(topic) = vanished {
         // The guards stay. A later round removes them with the other denials that the source does not have.
@@ -262,7 +304,7 @@ pub(super) async fn copy(
             *owner == runner.name && acl.rule.permission == Permission::Deny && !source.0.contains(acl)
         });
         ensure!(
-            guards.is_empty() && !withholds_allow && !keeps_denial,
+            guards.is_empty() && !withholds_allow && !keeps_denial && gone_denials.is_empty(),
             "no ACL change that widens access is copied, because the source no longer shows the copied topic {topic} \
              and may have been restored; if its state is right, delete or `resync` the copy, or add it to \
              --exclude-topics"
@@ -270,6 +312,18 @@ pub(super) async fn copy(
     }
     submit(runner, term, false, &Vec::from_iter(&guards)).await?;
     source.check_enforceable(mirroring)
+}
+
+/// Adds or removes held denials.
+async fn hold(runner: &Runner, term: &Term, adds: bool, denials: &[WriteDenial]) -> Result<()> {
+    for chunk in denials.chunks(MAX_ACLS_PER_REQUEST) {
+        let change = match adds {
+            true => MirrorChange::HoldDenials(term.clone(), chunk.to_vec(), Vec::new()),
+            false => MirrorChange::HoldDenials(term.clone(), Vec::new(), chunk.to_vec()),
+        };
+        submit_one(&runner.mirroring, &runner.name, change).await.map_err(refused).context("cannot copy the ACLs")?;
+    }
+    Ok(())
 }
 
 /// Adds or removes ACLs of the mirror.

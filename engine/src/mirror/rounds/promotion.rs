@@ -198,8 +198,8 @@ async fn inspect(
     }
     let mut local_obstacle = local_obstacle.as_ref().map(describe);
     if local_obstacle.is_none() && survey.trust != Trust::Everything {
-        local_obstacle =
-            Some("the ACLs and configs wait until every partition has been compared with the source".into());
+        let clause = "the ACLs and configs wait until every partition has been compared with the source";
+        local_obstacle = Some(survey.history_problem.as_deref().unwrap_or(clause).to_owned());
     }
     Ok((Settled { promotions, ends }, local_obstacle))
 }

@@ -1,11 +1,12 @@
 //! Compares the source with the copies, before a round takes anything from it (M26).
 //!
 //! A leader checks the history of its own partition before it copies records (M10). ACLs, configs and group offsets
-//! have no history of their own, so the partitions vouch for them. The source is *damaged* in two cases:
+//! have no history of their own, so the partitions vouch for them. The source is *damaged* in three cases:
 //!
 //! - A topic is gone or has another id, and no topic is left from the time before. The source was then rebuilt.
 //! - A partition is missing, or has fewer records than its copy, other records, or an older leader epoch. The source
 //!   may then have been restored from a backup.
+//! - Its metadata log has stepped back, which [`super::history`] detects.
 //!
 //! Invariant: the local offsets are taken before the source's, because they follow the source's.
 
@@ -21,6 +22,7 @@ use engine_storage::shard::message::MirrorProgress;
 use wire::protocol::Uuid;
 
 use super::brokers::{Lookup, SourceBrokers};
+use super::history::{Verdict, describe_step_back};
 use super::topics::LOST_SOURCE;
 use super::{Runner, copied_partitions};
 use crate::mirror::partition::continues;
@@ -50,6 +52,8 @@ pub(super) struct Survey {
     pub trust: Trust,
     /// A clause that says how the source is damaged, with the remedy.
     pub damage: Option<String>,
+    /// A clause that says why the source's metadata log could not be compared in this round.
+    pub history_problem: Option<String>,
     /// The local topics with a partition whose history the source does not continue.
     pub diverged: BTreeSet<Uuid>,
     /// The local topics that no broker of the source has.
@@ -63,6 +67,28 @@ pub(super) struct Survey {
     pub starts: BTreeMap<PartitionId, i64>,
     /// The local topics with a partition that could not be compared with the source.
     pub unchecked: BTreeSet<Uuid>,
+}
+
+impl Survey {
+    /// Adds the result for the metadata log of the source of `mirror`.
+    pub(super) fn add_history(&mut self, mirror: &str, verdict: Verdict) {
+        if planted!(MirrorTrustsDamagedSource) {
+            return;
+        }
+        match verdict {
+            Verdict::Continues => return,
+            Verdict::SteppedBack => _ = self.damage.get_or_insert_with(|| describe_step_back(mirror)),
+            Verdict::Unknown(problem) => self.history_problem = Some(problem),
+        }
+        if self.trust == Trust::Everything {
+            self.trust = Trust::Additions;
+        }
+    }
+
+    /// Returns true if the round's group offsets and log starts may be taken.
+    pub(super) fn is_intact(&self) -> bool {
+        self.damage.is_none() && self.history_problem.is_none()
+    }
 }
 
 /// Returns true if a partition of the topic has stopped for one of these reasons.

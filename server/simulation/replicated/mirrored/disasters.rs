@@ -1,10 +1,11 @@
-//! A seeded test of a standby on its worst day. The checks are the four rules M25 to M28.
+//! A seeded test of a standby on its worst day. The checks are the rules M16, and M25 to M28.
 //!
 //! 1. An application copies [`TOPIC`] into [`OUTPUT`] on the source, while ACLs and configs change. The standby
 //!    crashes. It may have a topic of its own under `--max-disk`, a narrow link, and an ACL that it cannot copy.
 //!    The source may have offsets that Fetch never returns.
-//! 2. The source is restored from a backup, returns on empty disks, or is cut off while it gets further records.
-//! 3. The standby fails over, possibly on full disks.
+//! 2. The source is restored from a backup, returns on empty disks, or is cut off while it gets further records. The
+//!    backup may have every record, and miss only a revocation.
+//! 3. The standby fails over, possibly on full disks, and after a decision on a denial of Write to every user.
 //! 4. If the source has kept its history, it follows the standby, and is promoted again.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,6 +44,8 @@ struct Run {
     pair: Pair,
     rng: TestRng,
     has_own_topic: bool,
+    /// True if the source denies Write on [`OUTPUT`] to every user. The test's clients are super users.
+    has_denial: bool,
     records: u64,
     crashes: u64,
     tally: BTreeMap<&'static str, u64>,
@@ -53,9 +56,10 @@ pub(crate) fn run_seed(seed: u64) -> Outcome {
     let mut rng = TestRng::new(seed, 0);
     let pair = Pair::with_authorizers(seed, *rng.pick(&[1, 1, 3]));
     let has_own_topic = rng.one_in(2);
-    let mut run = Run { pair, rng, has_own_topic, records: 0, crashes: 0, tally: BTreeMap::new() };
+    let has_denial = rng.one_in(2);
+    let mut run = Run { pair, rng, has_own_topic, has_denial, records: 0, crashes: 0, tally: BTreeMap::new() };
     run.set_up();
-    let disaster = run.rng.below(4);
+    let disaster = run.rng.below(5);
     let crash_step = run.rng.below(6);
     for step in 0..6 {
         if step == 3 && disaster == 0 {
@@ -73,6 +77,7 @@ pub(crate) fn run_seed(seed: u64) -> Outcome {
     run.pair.mirror.sync();
     match disaster {
         0 | 1 => run.damage_source(disaster == 0),
+        2 => run.restore_metadata(),
         _ => run = run.lose_source_and_fail_back(),
     }
     let Run { pair, records, crashes, tally, .. } = run;
@@ -100,6 +105,9 @@ impl Run {
         source.create_topic(TOPIC, &[1], &[("preallocate", "true")]);
         source.create_topic(OUTPUT, &[1], &[]);
         source.add_acl(allow("User:reader"));
+        if self.has_denial {
+            source.deny_writes(OUTPUT);
+        }
         if self.has_own_topic {
             mirror.create_topic(OWN_TOPIC, &[1], &SMALL_SEGMENTS);
             mirror.produce_to(OWN_TOPIC, OWN_RECORDS, LARGE_VALUE_BYTES);
@@ -233,7 +241,38 @@ impl Run {
         assert!(status.uncounted > 0, "M27: the records of another history are counted: {status:?}");
     }
 
+    /// M26: the source returns from a backup that has every record, and then passes its old metadata offset.
+    fn restore_metadata(&mut self) {
+        self.count("restores of only the metadata");
+        let Pair { source, mirror, .. } = &self.pair;
+        assert!(!mirror.status().is_source_damaged, "M26: an intact source counts as damaged");
+        source.add_acl(allow("User:revoked"));
+        source.back_up();
+        source.delete_acl(allow("User:revoked"));
+        source.set_config("retention.ms", "259200000");
+        [TOPIC, OUTPUT].into_iter().for_each(|topic| self.pair.assert_equal(topic));
+        mirror.sync();
+        let before = self.copied();
+        source.lose_history(true);
+        mirror.wait_for_problem("--accept-source");
+        (0..10).for_each(|user| source.add_acl(allow(&format!("User:late{user}"))));
+        mirror.crash(self.rng.between(1, mirror.cluster.brokers().len() as u64) as usize, CrashKind::PowerLoss);
+        mirror.start();
+        self.crashes += 1;
+        self.pair.world.run_for(ms(self.rng.between(10_000, 45_000)));
+        assert_eq!(self.copied(), before, "M26: a restored source has changed the standby");
+        self.fail_over();
+    }
+
     fn fail_over(&mut self) {
+        let keeps_denial = self.has_denial && self.rng.one_in(2);
+        if self.has_denial {
+            self.count("decisions on denials");
+            let mirror = &self.pair.mirror;
+            assert!(mirror.try_act(Action::Failover(None)).is_err(), "M16: a failover drops a denial unasked");
+            let decided = if keeps_denial { mirror.decide(&[OUTPUT], &[]) } else { mirror.decide(&[], &[OUTPUT]) };
+            decided.expect("the cluster has level 4");
+        }
         let mirror = &self.pair.mirror;
         let is_full = self.rng.one_in(3);
         if is_full {
@@ -241,6 +280,7 @@ impl Run {
             self.pair.world.run_for(ms(3_000));
         }
         mirror.fail_over();
+        assert_eq!(mirror.write_denials().len(), usize::from(keeps_denial), "M16: the decision has no effect");
         if is_full {
             mirror.cluster.brokers().iter().for_each(|broker| broker.restore_disk_space());
             self.count("failovers on full disks");

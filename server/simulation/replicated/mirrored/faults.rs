@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use engine::mirror::api::{Action, MirrorSettings, TopicOutcome};
 use engine::node::{ChosenClusterId, MaxDisk};
-use engine_metadata::metadata::acls::{AclBinding, Permission};
+use engine_metadata::metadata::acls::{
+    AclBinding, CLUSTER_NAME, PatternType, Permission, ResourcePattern, ResourceType,
+};
+use engine_metadata::metadata::mirrors::WriteDenial;
 use engine_runtime::io::sim::{CrashKind, NodeId};
 use wire::protocol::ErrorCode;
 use wire::protocol::messages::create_acls::{AclCreation, CreateAclsRequest, CreateAclsResponse};
@@ -58,6 +61,52 @@ impl Side {
             operation,
             permission_type: permission.code(),
         };
+        self.create_acl(creation)
+    }
+
+    /// Denies Write to every user. `topics` is as in a [`WriteDenial`].
+    pub(super) fn deny_writes(&self, topics: &str) {
+        let AclBinding { resource, rule } = WriteDenial { topics: topics.to_owned() }.binding();
+        self.deny_to_all(resource, rule.operation.code());
+    }
+
+    pub(super) fn deny_on_cluster(&self, operation: i8) {
+        let name = CLUSTER_NAME.to_owned();
+        self.deny_to_all(
+            ResourcePattern { kind: ResourceType::Cluster, pattern: PatternType::Literal, name },
+            operation,
+        );
+    }
+
+    fn deny_to_all(&self, resource: ResourcePattern, operation: i8) {
+        let creation = AclCreation {
+            resource_type: resource.kind.code(),
+            resource_name: resource.name.into(),
+            resource_pattern_type: resource.pattern.code(),
+            principal: "User:*".into(),
+            host: "*".into(),
+            operation,
+            permission_type: Permission::Deny.code(),
+        };
+        assert_eq!(self.create_acl(creation), ErrorCode::None);
+    }
+
+    /// Returns the topics of the denials of Write to every user that are in force.
+    pub(super) fn write_denials(&self) -> Vec<String> {
+        let image = newest_image(&self.cluster).expect("a broker runs");
+        image.acls.iter().filter_map(|acl| Some(WriteDenial::of(&acl)?.topics)).collect()
+    }
+
+    pub(super) fn decide(&self, kept: &[&str], dropped: &[&str]) -> Result<(), String> {
+        let [kept, dropped] = [kept, dropped].map(|all| all.iter().map(ToString::to_string).collect());
+        self.try_act(Action::DecideDenials { kept, dropped }).map(drop)
+    }
+
+    pub(super) fn wait_for_acls(&self, count: usize) {
+        assert!(self.cluster.world.run_until(ms(120_000), || self.acls().len() == count), "{:?}", self.status());
+    }
+
+    fn create_acl(&self, creation: AclCreation<'static>) -> ErrorCode {
         self.retry("an ACL", async move |router| {
             let reply = router.request_any(CreateAclsRequest { creations: vec![creation.clone()] }, 3).await?;
             let code = error(reply.message::<CreateAclsResponse<'_>>().results[0].error_code);

@@ -1,5 +1,7 @@
 //! Scenarios in which something keeps a mirror from being complete, and only the dependent steps may stop (M25 to M28).
 
+mod access;
+
 use engine::mirror::api::{Action, Created, DigestRequest, Digests, MirrorSettings, TopicPage};
 use engine_metadata::metadata::configs::broker_configs::MAX_VERSION;
 use engine_metadata::metadata::features::CORELOG_VERSION;
@@ -28,6 +30,19 @@ fn assert_promotion_waits(mirror: &Side, text: &'static str) {
     mirror.act(Action::Promote { topics: None, needs_fence: false });
     mirror.cluster.world.run_for(ms(20_000));
     mirror.wait_for(text, move |status| status.promotion_wait.as_ref().is_some_and(|wait| wait.contains(text)));
+}
+
+/// Restarts a single node with a higher level of `corelog.version`, and finalizes it.
+fn finalize(side: &Side, level: &str) {
+    side.crash(1, CrashKind::Kill);
+    side.set_setting(MAX_VERSION, level);
+    side.start();
+    let max_version_level = level.parse().expect("a level is a number");
+    side.retry("the upgrade", async move |router| {
+        let update = FeatureUpdateKey { feature: CORELOG_VERSION.into(), max_version_level, ..Default::default() };
+        let request = UpdateFeaturesRequest { feature_updates: vec![update], ..Default::default() };
+        require(router.request_any(request, 2).await?.message::<UpdateFeaturesResponse<'_>>().error_code == 0)
+    });
 }
 
 fn try_creation(mirror: &Side, settings: MirrorSettings) -> Vec<String> {
@@ -130,14 +145,7 @@ fn ranges_and_exclusions_wait_for_level_2() {
     assert_promotion_waits(&pair.mirror, "needs corelog.version 2");
     assert!(pair.mirror.acls().is_empty(), "a permission precedes a denial");
 
-    pair.mirror.crash(1, CrashKind::Kill);
-    pair.mirror.set_setting(MAX_VERSION, "2");
-    pair.mirror.start();
-    pair.mirror.retry("the upgrade", async |router| {
-        let update = FeatureUpdateKey { feature: CORELOG_VERSION.into(), max_version_level: 2, ..Default::default() };
-        let request = UpdateFeaturesRequest { feature_updates: vec![update], ..Default::default() };
-        require(router.request_any(request, 2).await?.message::<UpdateFeaturesResponse<'_>>().error_code == 0)
-    });
+    finalize(&pair.mirror, "2");
     pair.mirror.wait_until_writable();
     assert_eq!(pair.mirror.acls(), pair.source.acls());
 }
@@ -365,6 +373,7 @@ fn a_source_stays_damaged_after_the_failover_of_one_topic() {
     pair.source.lose_history(true);
     pair.mirror.wait_for_stop();
     pair.mirror.act(Action::Failover(Some(vec![TOPIC.to_owned()])));
+    pair.mirror.act(Action::AcceptSource);
     assert_denial_stays(&pair);
     pair.mirror.try_exclude(TOPIC).expect("the cluster has level 2");
     pair.world.run_for(ms(15_000));
@@ -381,6 +390,8 @@ fn a_source_that_has_lost_a_whole_topic_widens_no_access() {
     pair.source.create_topic(TOPIC, &[1], &[]);
     mirror_a_denial(&pair);
     pair.source.lose_history(true);
+    // As with a Kafka source, only the missing topic shows the restore.
+    pair.mirror.act(Action::AcceptSource);
     pair.mirror.wait_for_problem("widens access");
     assert_eq!(Vec::from_iter(pair.mirror.acls()), [deny("User:former", "*")]);
     pair.mirror.try_exclude(TOPIC).expect("the cluster has level 2");
@@ -415,6 +426,7 @@ fn check_start_of_damaged_source(settings: MirrorSettings, seconds: u64) {
     pair.mirror.create_mirror(settings);
     [TOPIC, OUTPUT].into_iter().for_each(|topic| pair.assert_equal(topic));
     pair.source.lose_history(true);
+    pair.mirror.act(Action::AcceptSource);
     assert_eq!(pair.source.delete_records(6), ErrorCode::None);
     pair.source.produce(1);
     pair.world.run_for(ms(1_000 * seconds));

@@ -256,6 +256,21 @@ fn notes(status: &MirrorStatus) -> Vec<String> {
     notes.extend(describe_groups_in_use(status));
     notes.extend(describe_share_groups(status));
     notes.extend(describe_acls(status).filter(|_| !status.is_finished));
+    if status.undecided_denials > 0 {
+        notes.push(format!(
+            "Warning: the source denies Write to User:* on these topics: {}. A promotion or a failover needs a \
+             decision on each. To decide now, run `corelog mirror alter {}` with --keep-deny or --drop-deny.",
+            some_of(&status.some_undecided_denials, status.undecided_denials),
+            status.name
+        ));
+    }
+    if status.is_history_hidden && !status.is_finished {
+        notes.push(
+            "Warning: a restore of the source that loses no record is not detected. Allow the mirror's user Describe \
+             on the source cluster."
+                .to_owned(),
+        );
+    }
     notes
 }
 
@@ -279,7 +294,14 @@ pub(super) fn describe_acls(status: &MirrorStatus) -> impl Iterator<Item = Strin
             some_of(&status.some_local_acls, status.local_acls)
         )
     });
-    describe_fences(status).into_iter().chain(local)
+    let enforced = (status.enforced_denials > 0).then(|| {
+        format!(
+            "Warning: this cluster denies Write to User:* on these topics, as the source does: {}. If such an ACL is \
+             a fence, remove it with `corelog acl delete --deny` once its topics are writable.",
+            some_of(&status.some_enforced_denials, status.enforced_denials)
+        )
+    });
+    describe_fences(status).into_iter().chain(enforced).chain(local)
 }
 
 /// Warns of the ACLs that the mirror cannot tell from a fence.

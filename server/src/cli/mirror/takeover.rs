@@ -10,6 +10,7 @@ use engine::mirror::api::{MirrorStatus, PartitionStatus, State, TopicStatus};
 use serde::Serialize;
 use serde_json::json;
 
+use super::denials::{Decisions, DenialArgs};
 use super::status::{self, last_known_lag, or_unknown};
 use super::{Selection, describe_wait, has_state, is_copy, matching, obstacles, short_table, some_of};
 use crate::admin::AdminClient;
@@ -37,11 +38,13 @@ pub struct PromoteArgs {
     #[arg(long)]
     unfenced: bool,
     /// Cancel the promotion of all topics that still follow the source
-    #[arg(long, conflicts_with_all = ["topics", "unfenced", "no_wait"])]
+    #[arg(long, conflicts_with_all = ["topics", "unfenced", "no_wait", "keep_deny", "drop_deny"])]
     cancel: bool,
     /// Return as soon as the promotion has started
     #[arg(long, alias = "detach")]
     no_wait: bool,
+    #[command(flatten)]
+    denials: DenialArgs,
     #[command(flatten)]
     confirm: ConfirmArgs,
 }
@@ -55,17 +58,42 @@ struct Report {
     topics: Vec<TopicStatus>,
     /// The selected topics of the source that have no copy.
     missing_topics: Vec<String>,
+    /// The source's denials of Write to every user that apply to the selection.
+    denials: Decisions,
 }
 
 impl Report {
     /// Reads the state before the change.
-    fn read(admin: &AdminClient, selection: &Selection, confirm: ConfirmArgs) -> Result<Report, Failure> {
+    fn read(
+        admin: &AdminClient,
+        selection: &Selection,
+        denials: &DenialArgs,
+        confirm: ConfirmArgs,
+    ) -> Result<Report, Failure> {
         let (mirror, topics) = admin.mirror_with_topics(&selection.name)?;
         let ignored = Vec::from_iter(topics.iter().filter(|topic| topic.ignored_because.is_some()).cloned());
         let ignored =
             matching(&selection.name, ignored, selection.topics.as_deref().unwrap_or(".*")).unwrap_or_default();
         let missing_topics = ignored.into_iter().map(|topic| topic.name).collect();
-        Ok(Report { dry_run: confirm.dry_run, mirror, topics: selection.apply(topics)?, missing_topics })
+        let topics = selection.apply(topics)?;
+        let denials = denials.decisions()?.with_held(admin, &mirror, selection.names(&topics).as_deref())?;
+        Ok(Report { dry_run: confirm.dry_run, mirror, topics, missing_topics, denials })
+    }
+
+    /// Asks `question`, and then submits the decisions on the denials. Returns false for a dry run.
+    fn confirm(
+        &self,
+        admin: &AdminClient,
+        denials: &DenialArgs,
+        confirm: ConfirmArgs,
+        question: &str,
+    ) -> Result<bool, Failure> {
+        if confirm.dry_run {
+            return Ok(false);
+        }
+        self.denials.check_complete("Add")?;
+        confirm.confirm(question)?;
+        denials.submit(admin, &self.mirror.name).map(|()| true)
     }
 
     /// Returns the selected topics and partitions that only the source has.
@@ -156,17 +184,17 @@ impl Report {
 }
 
 pub(super) fn promote(client: &ClientArgs, args: &PromoteArgs) -> Outcome {
-    let PromoteArgs { selection, confirm, .. } = args;
+    let PromoteArgs { selection, denials, confirm, .. } = args;
     let name = &selection.name;
     let admin = client.connect()?;
     if args.cancel {
         return cancel(client, &admin, name, confirm.dry_run);
     }
-    let mut report = Report::read(&admin, selection, *confirm)?;
+    let mut report = Report::read(&admin, selection, denials, *confirm)?;
     if !report.needs_no_request(selection) {
         report.check_none_stopped()?;
         client.say(&render_promotion_plan(&report, args));
-        if confirm.confirm(&format!("Promote {}?", count(report.topics.len(), "topic")))? {
+        if report.confirm(&admin, denials, *confirm, &format!("Promote {}?", count(report.topics.len(), "topic")))? {
             admin.promote_mirror(name, selection.names(&report.topics), !args.unfenced)?;
         }
     }
@@ -176,7 +204,7 @@ pub(super) fn promote(client: &ClientArgs, args: &PromoteArgs) -> Outcome {
     );
     if confirm.dry_run || args.no_wait && report.count_in(State::Writable) < report.partition_count() {
         client.print(&report, |_| if confirm.dry_run { DRY_RUN.to_owned() } else { hint });
-        return SUCCESS;
+        return health(!confirm.dry_run || report.denials.are_complete());
     }
     let visible_by = now() + VISIBILITY_TIMEOUT;
     let mut is_visible = false;
@@ -228,6 +256,7 @@ fn render_promotion_plan(report: &Report, args: &PromoteArgs) -> String {
         let skipped = count(status.skipped_offsets, "offset");
         parts.push(format!("Warning: the source has deleted {skipped} before they were copied."));
     }
+    parts.extend(report.denials.render());
     parts.extend(status::describe_acls(status).chain(status::describe_share_groups(status)));
     parts.extend(obstacles(status));
     parts.extend(status::describe_ignored(status).filter(|_| args.selection.topics.is_none()));
@@ -247,19 +276,25 @@ fn cancel(client: &ClientArgs, admin: &AdminClient, name: &str, is_dry_run: bool
     SUCCESS
 }
 
-pub(super) fn fail_over(client: &ClientArgs, selection: &Selection, confirm: ConfirmArgs) -> Outcome {
+pub(super) fn fail_over(
+    client: &ClientArgs,
+    selection: &Selection,
+    denials: &DenialArgs,
+    confirm: ConfirmArgs,
+) -> Outcome {
     let name = &selection.name;
     let admin = client.connect()?;
-    let mut report = Report::read(&admin, selection, confirm)?;
+    let mut report = Report::read(&admin, selection, denials, confirm)?;
     if !report.needs_no_request(selection) {
         client.say(&render_failover_plan(&report));
-        if confirm.confirm(&format!("Fail over {}? This cannot be undone.", count(report.topics.len(), "topic")))? {
+        let question = format!("Fail over {}? This cannot be undone.", count(report.topics.len(), "topic"));
+        if report.confirm(&admin, denials, confirm, &question)? {
             admin.fail_over_mirror(name, selection.names(&report.topics))?;
         }
     }
     if confirm.dry_run {
         client.print(&report, |_| DRY_RUN.to_owned());
-        return health(report.missing().is_empty());
+        return health(report.missing().is_empty() && report.denials.are_complete());
     }
     let hint = format!("The failover continues. Follow it with `corelog mirror status {name} --partitions`.");
     report.follow(&admin, selection, &hint, |_| Ok(()))?;
@@ -304,6 +339,7 @@ fn render_failover_plan(report: &Report) -> String {
             some_of(&missing, missing.len())
         ));
     }
+    parts.extend(report.denials.render());
     parts.extend(obstacles(status));
     let silence = status::age(status.source_silent_ms);
     let mut facts = vec![format!(
@@ -331,7 +367,8 @@ mod tests {
     fn the_plan_of_a_failover_suggests_a_promotion_only_while_the_mirror_works() {
         let suggests_promotion = |problems: Vec<String>| {
             let mirror = MirrorStatus { lag_offsets: Some(0), problems, ..MirrorStatus::default() };
-            let report = Report { dry_run: true, mirror, topics: Vec::new(), missing_topics: Vec::new() };
+            let denials = Decisions::default();
+            let report = Report { dry_run: true, mirror, topics: Vec::new(), missing_topics: Vec::new(), denials };
             render_failover_plan(&report).contains("mirror promote")
         };
         assert!(suggests_promotion(Vec::new()));

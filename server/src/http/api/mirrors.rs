@@ -53,6 +53,11 @@ pub(super) struct Mirror {
     /// The number of the source's partitions and topics that may have further such offsets, which cannot be counted
     /// now.
     uncounted: usize,
+    /// The number of the source's ACLs that deny Write to `User:*`, and that the operator has yet to keep or drop. Each
+    /// blocks a promotion and a failover of its topics.
+    undecided_denials: usize,
+    /// The topics of the first of those ACLs. A prefix ends in `*`.
+    undecided_denial_topics: Vec<String>,
     /// The first stopped partitions.
     stopped: Vec<StoppedPartition>,
     /// Clauses that say what keeps the mirror from working. Stopped partitions are not among them.
@@ -119,6 +124,8 @@ impl From<MirrorStatus> for Mirror {
             skipped_offsets: status.skipped_offsets,
             stranded_offsets: status.stranded_offsets,
             uncounted: status.uncounted,
+            undecided_denials: status.undecided_denials,
+            undecided_denial_topics: status.some_undecided_denials,
             stopped: status.some_stopped.into_iter().map(stopped).collect(),
             problems: status.problems,
             promotion_wait: status.promotion_wait,

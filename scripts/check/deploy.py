@@ -200,6 +200,9 @@ def check_deb():
         assert show("MainPID") == pid and "warn" in config.read_text()
         passed("an upgrade keeps the configuration and does not restart the node")
 
+        assert show("OOMPolicy") == "continue"
+        passed("systemd is told to keep the service if a schema worker is killed for its memory")
+
         drop_in = root / "etc/systemd/system/corelog.service.d/test.conf"
         drop_in.parent.mkdir()
         drop_in.write_text("[Service]\nWatchdogSec=4\n")

@@ -112,21 +112,21 @@ pub(crate) fn find_broker(address: SocketAddr) -> Option<u32> {
     brokers.find(|process| entries(process.join("fd")).any(is_socket))?.file_name()?.to_str()?.parse().ok()
 }
 
-/// Returns a process's name. Adds the flags of Corelog, which can hold a secret only in the value of a setting.
+/// Returns a process's name. Adds the flags of Corelog, which can hold a secret only in a setting or a URL.
 pub(crate) fn describe_process(pid: u32) -> Option<String> {
     let (name, command) = (read(format!("/proc/{pid}/comm"))?, read(format!("/proc/{pid}/cmdline"))?);
     let flags = command.split_terminator('\0').skip(1).filter(|_| name.starts_with("corelog"));
     Some(flags.fold(name.clone(), |text, flag| text + " " + &without_secret(flag)))
 }
 
-/// Hides the value of a `NAME=VALUE` setting, unless it is a number or a boolean.
+/// Hides the value of a `NAME=VALUE` setting, unless it is a number or a boolean, and the login in a URL.
 fn without_secret(flag: &str) -> String {
     let setting = flag.strip_prefix("--set=").unwrap_or(flag);
     match setting.split_once('=').filter(|_| !setting.starts_with("--")) {
         Some((_, value)) if value.parse::<f64>().is_err() && value.parse::<bool>().is_err() => {
             format!("{}[hidden]", &flag[..flag.len() - value.len()])
         }
-        _ => flag.to_owned(),
+        _ => credentials::urls::bare_url(flag),
     }
 }
 
@@ -203,6 +203,7 @@ mod tests {
     #[test]
     fn values_of_settings_are_hidden() {
         assert_eq!(without_secret("jwks.url=https://u:secret@host/?key=secret"), "jwks.url=[hidden]");
+        assert_eq!(without_secret("--remote-endpoint=https://u:secret@host"), "--remote-endpoint=https://host");
         assert_eq!(without_secret("--set=ssl.key.password=secret"), "--set=ssl.key.password=[hidden]");
         for flag in ["--cores=0-3", "num.partitions=8", "--memory", "2GiB"] {
             assert_eq!(without_secret(flag), flag);

@@ -562,12 +562,18 @@ impl Serve {
     ///
     /// # Errors
     /// A message that describes the problem and how to fix it.
-    pub fn settings(mut self, file: Option<&[u8]>) -> Result<Settings, String> {
+    pub fn settings(self, file: Option<&[u8]>) -> Result<Settings, String> {
+        // Errors quote invalid values, and any flag can be given a URL by mistake.
+        self.build_settings(file).map_err(|message| credentials::urls::without_credentials(&message))
+    }
+
+    fn build_settings(mut self, file: Option<&[u8]>) -> Result<Settings, String> {
         self.log_settings(file)?;
         let mut broker_configs = self.collect_broker_configs(file)?;
         self.environment.warn_about_misspellings();
         self.container.iter().for_each(ContainerSettings::warn_about_ignored);
         let has_temporary_dir = self.dev && self.apply_dev_defaults(&mut broker_configs)?;
+        self.check_addresses_have_no_login()?;
         self.apply_default_listener();
         let (is_from_kafka, resolve_listener) = (self.kraft.has_kafka_listeners, |address: &str| self.resolve(address));
         let mut listeners = listeners::read(
@@ -760,7 +766,7 @@ impl Serve {
             // The protocol of the controller listener decides how the nodes authenticate.
             let name = "listener.security.protocol.map";
             configs.extend(overrides.get(name).map(|map| (name.to_owned(), map.clone())));
-            self.apply_properties(&mut configs, &referenced)?;
+            self.apply_properties(&mut configs, &referenced, file)?;
         }
         for (name, path) in [("ssl.keystore.location", &self.tls_cert), ("ssl.truststore.location", &self.tls_ca)] {
             configs.extend(path.as_ref().map(|path| (name.to_owned(), path.display().to_string())));
@@ -787,7 +793,9 @@ impl Serve {
         let from_environment = self.environment.flags.get("set").into_iter().flat_map(|lines| lines.lines());
         for (line, number) in from_environment.zip(1..).filter(|(line, _)| !line.trim().is_empty()) {
             // The line is not shown, because it may be part of a secret.
-            let (key, value) = line.split_once('=').ok_or(format!("Line {number} of CORELOG_SET is not KEY=VALUE."))?;
+            let setting = line.split_once('=').filter(|(key, value)| properties::is_clearly_setting(key.trim(), value));
+            let (key, value) =
+                setting.ok_or(format!("Line {number} of CORELOG_SET is not KEY=VALUE with a known key."))?;
             configs.insert(key.trim().to_owned(), value.trim().to_owned());
         }
         for setting in &self.set {

@@ -44,8 +44,9 @@ A node warns about each ignored broker setting, whether it is static or dynamic.
 `corelog topic` and `corelog apply` print a note when they set an ignored setting. See also
 [Settings without effect](security.md#settings-without-effect).
 
-In a `.properties` file, unknown settings are listed in the warning too. The node refuses to start if ignoring a setting
-could weaken security or start a separate cluster. With `--set` and TOML, an unknown name is an error.
+In a `.properties` file, unknown settings are listed in the warning too. A name that resembles none of Kafka's appears
+only as a line number, because it may be part of a secret. The node refuses to start if ignoring a setting could weaken
+security or start a separate cluster. With `--set` and TOML, an unknown name is an error.
 ";
 
 const METRICS_INTRO: &str = "\

@@ -13,6 +13,7 @@ use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, RootCertStore};
 
 use crate::stores::MAX_FILE_BYTES;
+use crate::urls::without_credentials;
 
 /// Time limit of a request, from the DNS lookup to the end of the body.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -57,7 +58,7 @@ pub(crate) fn send(
     let result: Result<_, Box<dyn Error>> = runtime.block_on(exchange);
     // Dropping the runtime would wait for a DNS lookup that has timed out.
     runtime.shutdown_background();
-    result.map_err(|error| describe_cause(&*error))
+    result.map_err(|error| without_credentials(&describe_cause(&*error)))
 }
 
 fn client(url: &Url, ca_certificates: Vec<CertificateDer<'static>>) -> Result<Client, Box<dyn Error>> {

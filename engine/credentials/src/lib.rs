@@ -15,3 +15,4 @@ pub mod spelling;
 pub mod stores;
 pub mod target;
 pub mod trust;
+pub mod urls;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use java_properties::PropertiesIter;
+use java_properties::{LineContent, PropertiesIter};
 
 /// Config values, keyed by their Kafka names.
 pub type Configs = BTreeMap<String, String>;
@@ -22,6 +22,17 @@ pub fn parse(bytes: &[u8]) -> Result<Configs, String> {
 /// As [`parse`].
 pub fn parse_text(text: &str) -> Result<Configs, String> {
     read(PropertiesIter::new_with_encoding(text.as_bytes(), encoding_rs::UTF_8))
+}
+
+/// Returns the number of the line on which each setting of a valid file begins.
+pub fn line_numbers(bytes: &[u8]) -> BTreeMap<String, usize> {
+    let text = encoding_rs::WINDOWS_1252.decode(bytes).0;
+    let lines = PropertiesIter::new_with_encoding(text.as_bytes(), encoding_rs::UTF_8).map_while(Result::ok);
+    let numbered = lines.filter_map(|line| match line.content() {
+        LineContent::KVPair(name, _) => Some((name.clone(), line.line_number())),
+        LineContent::Comment(_) => None,
+    });
+    numbered.collect()
 }
 
 fn read(mut lines: PropertiesIter<&[u8]>) -> Result<Configs, String> {

@@ -113,8 +113,9 @@ impl AdminClient {
             return vec![(format!("nodes/{id}"), Err(error))];
         }
         let configs = self.configs(ConfigResource::Broker(id)).map(|mut configs| {
-            let unsafe_to_show = configs.iter_mut().filter(|(name, _)| !broker_configs::is_safe_to_display(name));
-            unsafe_to_show.for_each(|(_, entry)| entry.value = None);
+            for (name, entry) in &mut configs {
+                entry.value.take_if(|value| !broker_configs::is_safe_to_display(name, value));
+            }
             configs
         });
         let rows = NodeStatsRequest { max_topics: MAX_REPORT_ROWS, max_clients: MAX_REPORT_ROWS, with_cpu_times: true };

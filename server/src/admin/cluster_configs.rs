@@ -138,7 +138,8 @@ impl AdminClient {
                      and restart the nodes one by one"
                 )));
             }
-            let is_secret = !broker_configs::is_safe_to_display(name) || values.iter().any(|it| it.entry.is_sensitive);
+            let is_secret = !broker_configs::is_safe_to_display(name, value.as_deref().unwrap_or_default())
+                || values.iter().any(|it| it.entry.is_sensitive);
             let overrides = values.iter().filter(|it| node.is_none() && it.entry.source == ConfigSource::Broker);
             let may_delete_records = deletions::topic_config_of(name).is_some_and(|topic_config| {
                 // The value of a node that is missing, or that omits the config, is unknown.

@@ -34,7 +34,7 @@ const WORDS: &[&str] = &[
 
 /// The prefixes of names that have one of the [`WORDS`], but are safe to ignore.
 #[rustfmt::skip]
-const HARMLESS_PREFIXES: &[&str] = &[
+pub(super) const HARMLESS_PREFIXES: &[&str] = &[
     // Kafka's own tuning of mechanisms that Corelog does not have.
     "alter.log.dirs.replication.", "broker.id.generation.", "controller.quorum.append.", "controller.quorum.election.",
     "controller.quorum.fetch.", "controller.quorum.request.", "controller.quorum.retry.", "controller.socket.",

@@ -12,6 +12,23 @@ impl Serve {
         self.dev && self.insecure
     }
 
+    /// Checks that no address is a URL with a login, which would reach DNS, the log or the clients as a host name.
+    pub(super) fn check_addresses_have_no_login(&self) -> Result<(), String> {
+        let addresses = [
+            ("listen", &self.listen[..]),
+            ("advertise", &self.advertise[..]),
+            ("http", self.http.as_slice()),
+            ("schema-registry", self.schema_registry.as_slice()),
+            ("cluster-listen", self.cluster_listen.as_slice()),
+            ("cluster-advertise", self.cluster_advertise.as_slice()),
+            ("controller-listen", self.controller_listen.as_slice()),
+        ];
+        match addresses.into_iter().find(|(_, values)| values.iter().any(|value| value.contains('@'))) {
+            Some((flag, _)) => Err(format!("--{flag} has an @; expected HOST:PORT, without a user or a password.")),
+            None => Ok(()),
+        }
+    }
+
     /// Adds the default listener if there is none. A single node in a container gets the default of Apache Kafka's
     /// image if it is open for development, or if `--insecure` is its only network setting.
     pub(super) fn apply_default_listener(&mut self) {

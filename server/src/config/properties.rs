@@ -2,14 +2,16 @@
 //!
 //! Invariant: no setting is silently ignored. Each is handled in one of these ways:
 //! - It takes effect.
-//! - It is ignored and named in a single warning that lists all such settings.
+//! - It is ignored and named in a single warning that lists all such settings. A line that may be the rest of a wrapped
+//!   secret appears there only by its number.
 //! - It prevents startup, because ignoring it could grant access that Kafka would deny, or because it looks like a
 //!   setting for security, membership or storage (see the module `critical`).
 
 use corelog_broker::security::scope::Configs;
+use credentials::properties;
 use engine_metadata::metadata::configs::{broker_configs, config_docs};
 
-use super::{Serve, critical, kraft, names};
+use super::{Serve, critical, kraft, names, providers};
 
 /// Kafka's default for `ssl.engine.factory.class`, which changes nothing.
 const DEFAULT_SSL_ENGINE: &str = "org.apache.kafka.common.security.ssl.DefaultSslEngineFactory";
@@ -36,14 +38,28 @@ const IGNORABLE_PREFIXES: [&str; 12] = [
     "security.protocol",
 ];
 
+/// One of Kafka's settings for each first word that the table of broker configs does not have.
+const OTHER_KAFKA_SETTINGS: [&str; 6] = [
+    "add.partitions.to.txn.retry.backoff.ms",
+    "initial.broker.registration.timeout.ms",
+    "kafka.metrics.reporters",
+    "metrics.num.samples",
+    "replication.quota.window.num",
+    "telemetry.max.bytes",
+];
+
 impl Serve {
     /// Applies the settings of a Kafka `server.properties` file to the command-line flags that were not given.
     ///
     /// Afterwards, `file` holds only the broker configs that have an effect in Corelog. `referenced` has the settings
-    /// that come from a variable which a config provider reads.
-    pub(super) fn apply_properties(&mut self, file: &mut Configs, referenced: &[String]) -> Result<(), String> {
+    /// that come from a variable which a config provider reads. `text` is the contents of `--config`.
+    pub(super) fn apply_properties(
+        &mut self,
+        file: &mut Configs,
+        referenced: &[String],
+        text: Option<&[u8]>,
+    ) -> Result<(), String> {
         file.retain(|name, _| names::is_used(name) || !referenced.contains(name));
-        // The warning below would otherwise log a private key line by line.
         if file.keys().any(|name| name.starts_with("-----")) {
             return Err("The configuration file has a multi-line PEM value whose lines are parsed as separate \
                  settings; end each line except the last with \\."
@@ -61,7 +77,13 @@ impl Serve {
         if !refusals.is_empty() {
             return Err(refusals.join("\n"));
         }
-        let in_file = ignored.keys().filter(|name| variable_of(name).is_none()).map(|name| with_suggestion(name));
+        let lines = text.filter(|_| self.has_properties_file()).map(properties::line_numbers).unwrap_or_default();
+        let in_file =
+            ignored.iter().filter(|(name, _)| variable_of(name).is_none()).map(|(name, value)| match lines.get(name) {
+                _ if is_clearly_setting(name, value) => with_suggestion(name),
+                Some(number) => format!("the one on line {number}"),
+                None => "(redacted)".to_owned(),
+            });
         let variables = ignored.keys().filter_map(|name| Some(with_hint(variable_of(name)?, name)));
         for (kind, shown) in [
             ("settings in the configuration file", Vec::from_iter(in_file)),
@@ -120,8 +142,21 @@ fn with_suggestion(name: &str) -> String {
     match names::suggest(name).filter(|_| !broker_configs::is_known(name)) {
         Some(flag) if names::NOT_IN_FILE.contains(&flag.as_str()) => format!("{name} (use the flag --{flag})"),
         Some(other) => format!("{name} (did you mean {other}?)"),
-        None if name.contains('.') => name.to_owned(),
-        // A key that does not look like a config name may be a secret that ended up on its own line.
-        None => "(redacted)".to_owned(),
+        None => name.to_owned(),
     }
+}
+
+/// Returns false if the line may be part of a secret that has wrapped onto a line of its own. Such a line has any name,
+/// often with dots, and seldom a value other than the padding of Base64.
+pub(super) fn is_clearly_setting(name: &str, value: &str) -> bool {
+    let is_kafkas = kraft::SETTINGS.contains(&name) || OTHER_KAFKA_SETTINGS.contains(&name);
+    if broker_configs::is_known(name) || is_kafkas || name.starts_with(providers::PROVIDERS) {
+        return true;
+    }
+    let is_in_known_family = name.split_once('.').is_some_and(|(first, _)| {
+        let known = broker_configs::BROKER_CONFIGS.iter().map(|def| def.config.name).chain(OTHER_KAFKA_SETTINGS);
+        let mut families = known.chain(SECURITY_PREFIXES).chain(critical::HARMLESS_PREFIXES.iter().copied());
+        families.any(|other| other.split('.').next() == Some(first))
+    });
+    !value.trim_matches(['=', ' ']).is_empty() && (is_in_known_family || names::suggest_property(name).is_some())
 }

@@ -12,7 +12,7 @@ use credentials::properties;
 use regex_automata::meta::Regex;
 
 /// The setting that lists the providers' names. It is also the prefix of their own settings.
-const PROVIDERS: &str = "config.providers";
+pub(super) const PROVIDERS: &str = "config.providers";
 /// The name of the provider of environment variables that exists without a declaration.
 const BUILT_IN: &str = "env";
 

@@ -9,6 +9,8 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use corelog_broker::security::stores::read_text;
+use credentials::urls::bare_url;
+pub(super) use credentials::urls::without_credentials;
 use engine::node::recorded_instance_id;
 use engine_runtime::io::store::StoreRequest;
 use engine_storage::remote::names::OWNERS;
@@ -179,22 +181,6 @@ fn azure_emulator(variables: &Variables) -> Option<Endpoint> {
 /// Returns true if the environment selects Azure's emulator, and `url` is its endpoint.
 pub(super) fn is_azure_emulator(url: &str) -> bool {
     azure_emulator(&environment()).is_some_and(|emulator| emulator.url == url)
-}
-
-/// Returns `url` without its user, password, query and fragment.
-fn bare_url(url: &str) -> String {
-    let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
-    let end = rest.find(['?', '#']).unwrap_or(rest.len());
-    match rest.rfind('@') {
-        // Either a password has a question mark, or a query has an at sign.
-        Some(at) if at > end => format!("{scheme}://"),
-        at => format!("{scheme}://{}", &rest[at.map_or(0, |at| at + 1)..end]),
-    }
-}
-
-/// Applies [`bare_url`] to each URL in a message of the library, which also quotes those of credential providers.
-pub(super) fn without_credentials(message: &str) -> String {
-    Vec::from_iter(message.split(' ').map(bare_url)).join(" ")
 }
 
 #[cfg(test)]

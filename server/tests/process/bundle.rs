@@ -11,9 +11,10 @@ use serde_json::Value;
 use wire::protocol::ErrorCode;
 use wire::protocol::messages::corelog_diagnostics::CorelogDiagnosticsRequest;
 
-use crate::broker::Folder;
+use crate::broker::{Folder, command};
 use crate::cli::Cli;
 use crate::cluster::Cluster;
+use crate::security::write_file;
 use crate::staging::{OPEN_BY_DEFAULT, Stage, WITH_ACLS, acl, config_with_secret, single_broker};
 
 /// Creates a bundle, and returns its files by their names below the top directory.
@@ -100,4 +101,55 @@ fn a_bundle_of_a_cluster_without_a_quorum_has_what_the_survivor_knows() {
     assert!(files["explain.json"].contains("no_quorum") && files["nodes/0/log.txt"].contains("Corelog"));
     let missing = missing(&files);
     assert!(["quorum.json", "nodes/1", "nodes/2"].iter().all(|file| missing.contains_key(*file)), "{missing:?}");
+}
+
+#[test]
+fn secrets_in_urls_and_on_wrapped_lines_are_never_shown() {
+    let folder = Folder::new("bundle-secrets");
+    let url = "sasl.oauthbearer.jwks.endpoint.url";
+    let properties = format!(
+        "sasl.oauthbearer.client.credentials.client.secret=\n\
+         eyJhbGc.hunter2.c2ln\n\
+         correct.hunter2.battery staple\n\
+         log.hunter2==\n\
+         confluent.support.metrics.enable=false\n\
+         {url}=https://user:hunter2@127.0.0.1:1/\n\
+         listener.name.plaintext.{url}=https://127.0.0.1:1/?key=hunter2\n\
+         listener.name.plaintext.oauthbearer.{url}=https://user:hunter2\n\
+         sasl.oauthbearer.expected.issuer=https://hunter2@127.0.0.1/\n\
+         listener.name.http.{url}=https://[::1]:1/public\n"
+    );
+    write_file(&folder, "server.properties", &properties);
+    let config = folder.path("server.properties").display().to_string();
+    let audit_log = folder.path("audit").display().to_string();
+    let broker = single_broker(&folder, &[["--config", &config], ["--audit-log", &audit_log]]);
+    let cli = Cli::new(broker.address);
+    let mut outputs = bundle(&cli, &folder.path("all.tar.gz"));
+    for words in [
+        "cluster config list".to_owned(),
+        "cluster config list --json".to_owned(),
+        format!("cluster config set --yes {url}=https://user:hunter2@127.0.0.1:1/"),
+        "cluster config set --yes plugin.url=https://user:hunter2@127.0.0.1:1/".to_owned(),
+    ] {
+        let ran = cli.run(&words);
+        outputs.insert(words.replace("hunter2", ""), ran.stdout + &ran.stderr);
+    }
+    assert!(outputs["cluster config list"].contains("https://[::1]:1/public"), "{}", outputs["cluster config list"]);
+    outputs.insert("log".to_owned(), broker.stop().log);
+    outputs.insert("audit".to_owned(), std::fs::read_to_string(audit_log).expect("the file exists"));
+    let leaks = outputs.iter().filter(|(_, text)| text.contains("hunter2")).map(|(name, _)| name.as_str());
+    assert_eq!(Vec::from_iter(leaks), [""; 0]);
+
+    for (flags, set, expected) in [
+        (&["--config", &config][..], "", "the one on line 2"),
+        (&["--config", &config], "", "confluent.support.metrics.enable"),
+        (&["--schema-registry", "https://user:hunter2@127.0.0.1:1"], "", "without a user or a password"),
+        (&["--advertise", "PLAINTEXT://user:hunter2@127.0.0.1:1"], "", "without a user or a password"),
+        (&["--set", "https://user:hunter2@127.0.0.1:1"], "", "has no value"),
+        (&[], "num.partitions=2\neyJhbGc.hunter2.c2ln==", "Line 2"),
+    ] {
+        let checked = command(&folder).arg("--check-config").args(flags).env("CORELOG_SET", set).output();
+        let log = String::from_utf8(checked.expect("the broker runs").stderr).expect("valid UTF-8");
+        assert!(log.contains(expected) && !log.contains("hunter2"), "{log}");
+    }
 }

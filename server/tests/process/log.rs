@@ -68,13 +68,13 @@ fn every_line_is_json_on_request() {
     let folder = Folder::new("log-json");
     let parse = |log: &str| Vec::from_iter(log.lines().map(|line| serde_json::from_str::<Value>(line).expect(line)));
     // The warning about the second key is logged while the file is still being read.
-    write_file(&folder, "a.properties", "log-format=json\nno.such.\"setting\"=1");
+    write_file(&folder, "a.properties", "log-format=json\nlog.no.such.\"setting\"=1");
     let broker = start(&folder, "--listen 127.0.0.1:0 --config a.properties").expect("the broker starts");
     let pid = broker.id();
     let lines = parse(&broker.stop().log);
     assert_eq!(lines[0]["fields"]["pid"], pid);
     assert_eq!(lines[1]["level"], "WARN");
-    assert!(lines[1]["message"].as_str().is_some_and(|it| it.ends_with("no.such.\"setting\"")), "{}", lines[1]);
+    assert!(lines[1]["message"].as_str().is_some_and(|it| it.ends_with("log.no.such.\"setting\"")), "{}", lines[1]);
     for line in lines {
         assert!(["timestamp", "level", "target", "message"].iter().all(|key| line[key].is_string()), "{line}");
     }

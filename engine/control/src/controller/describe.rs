@@ -279,7 +279,10 @@ fn other_entry<'a>(name: &str, levels: impl Iterator<Item = Level<'a>>) -> Confi
 fn entry(def: &ConfigDef, value: Option<String>, mut synonyms: Vec<ConfigSynonym>, update: UpdateMode) -> ConfigEntry {
     // Kafka does not reveal these authorizer settings.
     let is_authorizer_config = matches!(def.name, "super.users" | "allow.everyone.if.no.acl.found");
-    let is_sensitive = def.kind == ConfigType::Password || is_authorizer_config;
+    let mut values = synonyms.iter().filter_map(|synonym| synonym.value.as_deref());
+    let is_sensitive = def.kind == ConfigType::Password
+        || is_authorizer_config
+        || values.any(|value| broker_configs::has_secret_in_url(def.name, value));
     // A static value may be too long for a response.
     let is_shown = |value: &String| !is_sensitive && value.len() <= MAX_VALUE_BYTES;
     for synonym in &mut synonyms {

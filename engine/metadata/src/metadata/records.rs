@@ -417,7 +417,7 @@ impl MetadataRecord {
     /// Formats the record for display, hiding config values that are or may be secret.
     pub fn to_redacted_string(&self) -> String {
         match self {
-            MetadataRecord::BrokerConfig { broker, name, value: Some(_) } if !is_safe_to_display(name) => {
+            MetadataRecord::BrokerConfig { broker, name, value: Some(value) } if !is_safe_to_display(name, value) => {
                 let value = Some("[hidden]".to_owned());
                 format!("{:?}", MetadataRecord::BrokerConfig { broker: *broker, name: name.clone(), value })
             }

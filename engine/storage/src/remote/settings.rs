@@ -128,7 +128,7 @@ pub fn describe(record: &MetadataRecord) -> String {
     match record {
         MetadataRecord::BrokerConfig { broker, name, value } => {
             let scope = broker.map_or("cluster".to_owned(), |id| format!("broker {id}"));
-            let shown = value.as_deref().filter(|_| broker_configs::is_safe_to_display(name));
+            let shown = value.as_deref().filter(|value| broker_configs::is_safe_to_display(name, value));
             format!("{scope} config {name}={}", shown.unwrap_or("[hidden]"))
         }
         MetadataRecord::ResourceConfig { kind, resource, name, value } => {

@@ -240,8 +240,8 @@ impl AuditedResource {
 
     fn describe_change(&self, name: &str, operation: i8, value: Option<&str>) -> String {
         let is_plain = match self.is_broker {
-            true => broker_configs::is_safe_to_display(name),
-            false => !["password", "secret", "jaas", "ssl."].iter().any(|word| name.contains(word)),
+            true => broker_configs::is_safe_to_display(name, value.unwrap_or_default()),
+            false => !["password", "secret", "jaas", "ssl.", ".url"].iter().any(|word| name.contains(word)),
         };
         let operation = ["set", "delete", "append", "subtract"].get(operation as usize).unwrap_or(&"?");
         let value = value.map(|value| format!("={}", if is_plain { value } else { "[hidden]" }));

@@ -87,9 +87,23 @@ pub fn is_secret(name: &str) -> bool {
     find_ignoring_listener(name).is_some_and(|def| def.config.kind == T::Password)
 }
 
-/// Returns true if the config's value is safe to display. Unknown configs are not, because they may hold secrets.
-pub fn is_safe_to_display(name: &str) -> bool {
-    is_known(name) && !is_secret(name)
+/// Returns true if the config's `value` is safe to display. That of an unknown config may be a secret.
+pub fn is_safe_to_display(name: &str, value: &str) -> bool {
+    is_known(name) && !is_secret(name) && !has_secret_in_url(name, value)
+}
+
+/// Returns true if the config holds a URL, and `value` has a user, a password, a query or a fragment. The value need
+/// not be valid, because a config that no listener uses is never parsed.
+pub fn has_secret_in_url(name: &str, value: &str) -> bool {
+    let after_scheme = value.split_once("://").map(|(_, rest)| rest);
+    // An issuer may also be a plain name, or an email address.
+    if !(name.ends_with(".url") || name.ends_with(".issuer") && after_scheme.is_some()) {
+        return false;
+    }
+    // A line break in a password leaves its first part in the place of a port.
+    let authority = after_scheme.and_then(|rest| rest.split('/').next()?.rsplit(']').next());
+    let port = authority.and_then(|it| it.split_once(':')).map(|(_, port)| port);
+    value.contains(['@', '?', '#']) || port.is_some_and(|port| port.parse::<u16>().is_err())
 }
 
 /// Returns the prefix of a listener's own configs, `listener.name.<listener>.`.

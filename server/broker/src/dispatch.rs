@@ -143,7 +143,19 @@ pub async fn start(
 
 async fn serve_timed(broker: &Rc<Broker>, context: &RequestContext) -> Result<Response, ConnectionError> {
     let mut work = serve(broker, context);
-    poll_fn(|cx| context.timed(|| work.as_mut().poll(cx))).await
+    let served = poll_fn(|cx| context.timed(|| work.as_mut().poll(cx))).await;
+    match context.pending_audit.take() {
+        None => served,
+        // The box keeps the response out of the future of every other request.
+        Some(pending) => {
+            let io = broker.io();
+            work = Box::pin(async move {
+                pending.write(|| io.now(), async |time| io.sleep(time).await).await;
+                served
+            });
+            work.await
+        }
+    }
 }
 
 async fn reserve(

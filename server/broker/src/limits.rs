@@ -324,12 +324,18 @@ pub const JWKS_STARTUP_WAIT: Duration = Duration::from_secs(2);
 /// Minimum interval between fetches of the OAuth signing keys (JWKS).
 pub const MIN_JWKS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Maximum number of audit log lines that a core writes per second for each type of event, such as authentication
-/// failures or ACL denials. Administrative changes are allowed ten times as many.
+/// Maximum number of audit log lines that a core writes per second for each type of event that changes nothing, such as
+/// authentication failures or ACL denials.
 pub const AUDIT_LINES_PER_SECOND: u32 = 100;
 
-/// Maximum number of audit lines queued for output.
-pub const AUDIT_QUEUE_LINES: usize = 1024;
+/// The memory in bytes for the queued audit lines of each type of event.
+pub const AUDIT_QUEUE_BYTES: usize = 128 << 10;
+
+/// How long the response to a change waits while the audit log takes none of its lines.
+pub const MAX_AUDIT_WAIT: Duration = Duration::from_secs(5);
+
+/// How often a change checks whether the queue of the audit log has free space.
+pub const AUDIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Maximum length of a name or reason in an audit line, in bytes.
 pub const AUDIT_TEXT_BYTES: usize = 512;

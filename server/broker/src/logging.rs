@@ -13,7 +13,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, Sender, SyncSender, channel, sync_channel};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Mutex, OnceLock};
 
 use engine_runtime::io::linux;
@@ -25,7 +25,8 @@ use tracing_subscriber::{fmt, reload};
 
 pub use self::levels::{LevelControl, LogLevels, NOTICE_TARGET, ROOT_LOGGER, parse_level};
 use self::recent::RecentLines;
-use crate::limits::{AUDIT_QUEUE_LINES, LOG_FLUSH_TIMEOUT, LOG_QUEUE_LINES};
+use crate::limits::{LOG_FLUSH_TIMEOUT, LOG_QUEUE_LINES};
+use crate::security::audit::AuditQueue;
 
 /// The format of the log (`--log-format`).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -55,8 +56,8 @@ enum LogMessage {
 
 /// Channel to the log writer thread. If unset, there is no such thread and callers write directly.
 static LOG_SENDER: OnceLock<Sender<LogMessage>> = OnceLock::new();
-/// Channel to the audit writer thread, and the receiver of its flush confirmations. An empty line requests a flush.
-static AUDIT: Mutex<Option<(SyncSender<String>, Receiver<()>)>> = Mutex::new(None);
+/// The queue of the audit writer thread, if there is one.
+static AUDIT: OnceLock<AuditQueue> = OnceLock::new();
 /// Number of log lines queued but not yet written.
 static QUEUED: AtomicUsize = AtomicUsize::new(0);
 /// Number of log lines dropped since the last one was written.
@@ -87,39 +88,35 @@ pub fn start(LogSettings { format, levels }: LogSettings) -> LevelControl {
     LevelControl::new(levels, handle)
 }
 
-/// Starts the thread that appends audit lines to `path` (`-` for standard output) and returns its channel.
+/// Starts the thread that appends audit lines to `path` (`-` for standard output) and returns its queue.
 ///
 /// # Errors
 /// If the file cannot be opened or the thread cannot be started.
-pub fn start_audit(path: &Path) -> Result<SyncSender<String>, String> {
-    let (path, (sender, lines)) = (path.to_owned(), sync_channel::<String>(AUDIT_QUEUE_LINES));
+pub fn start_audit(path: &Path) -> Result<AuditQueue, String> {
     let to_message = |error| format!("Cannot write the audit log to {}: {error}. See --audit-log.", path.display());
-    let mut file = (path != Path::new("-")).then(|| open_audit(&path)).transpose().map_err(to_message)?;
-    let (thread_path, (flush_sender, flushed)) = (path.clone(), channel());
-    *AUDIT.lock().expect("the audit channel lock is not poisoned") = Some((sender.clone(), flushed));
-    let write = move || {
-        let mut has_failed = false;
-        for line in lines {
-            if line.is_empty() {
-                let _ = flush_sender.send(());
-                continue;
-            }
-            // Reopen the path if log rotation has moved the file.
-            if let Some(file) = file.as_mut().filter(|file| !is_at(file, &thread_path))
-                && let Ok(new) = open_audit(&thread_path)
-            {
-                *file = new;
-            }
-            let written = file
-                .as_mut()
-                .map_or_else(|| io::stdout().write_all(line.as_bytes()), |file| file.write_all(line.as_bytes()));
-            if let (false, Err(error)) = (std::mem::replace(&mut has_failed, written.is_err()), written) {
-                tracing::error!("cannot write to the audit log ({error}); entries are lost until writes succeed again");
-            }
+    let mut file = (path != Path::new("-")).then(|| open_audit(path)).transpose().map_err(to_message)?;
+    let path = path.to_owned();
+    let mut has_failed = false;
+    let write = move |line: &str| {
+        // Reopen the path if log rotation has moved the file.
+        if let Some(file) = file.as_mut().filter(|file| !is_at(file, &path))
+            && let Ok(new) = open_audit(&path)
+        {
+            *file = new;
         }
+        let written = file
+            .as_mut()
+            .map_or_else(|| io::stdout().write_all(line.as_bytes()), |file| file.write_all(line.as_bytes()));
+        if let (false, Err(error)) = (std::mem::replace(&mut has_failed, written.is_err()), &written) {
+            tracing::error!("cannot write to the audit log ({error}); entries are lost until writes succeed again");
+        }
+        written
     };
-    linux::spawn_background_thread("audit", write).map_err(|error| format!("Cannot start a thread: {error}."))?;
-    Ok(sender)
+    let (queue, lines) = AuditQueue::open();
+    linux::spawn_background_thread("audit", move || lines.write_all(write))
+        .map_err(|error| format!("Cannot start a thread: {error}."))?;
+    AUDIT.get_or_init(|| queue.clone());
+    Ok(queue)
 }
 
 fn open_audit(path: &Path) -> io::Result<File> {
@@ -137,9 +134,9 @@ pub fn finish(exit_message: Option<&str>) {
     if let Some(message) = exit_message {
         enqueue(unfiltered_line(Level::ERROR, message), Level::ERROR);
     }
-    if let Some((lines, flushed)) = AUDIT.lock().expect("the audit channel lock is not poisoned").take() {
-        drop(lines.try_send(String::new()));
-        let _ = flushed.recv_timeout(LOG_FLUSH_TIMEOUT);
+    if let Some(queue) = AUDIT.get() {
+        queue.report_missing(linux::wall_clock_ms());
+        queue.flush(LOG_FLUSH_TIMEOUT);
     }
     if let Some(queue) = LOG_SENDER.get() {
         let (written, flushed) = channel();

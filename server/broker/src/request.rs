@@ -27,6 +27,7 @@ use wire::protocol::{
 use crate::apis::Api;
 use crate::client::Client;
 use crate::quota::QuotaManager;
+use crate::security::audit::PendingChanges;
 use crate::{limits, stats};
 
 /// Which other requests on the same connection may be processed concurrently with a request.
@@ -223,6 +224,8 @@ pub struct RequestContext {
     pub quotas: Rc<QuotaManager>,
     /// Whether this node has confirmed for this request that its ACLs are up to date.
     pub acl_state: Cell<AclState>,
+    /// The audit lines for which the response must wait.
+    pub pending_audit: Cell<Option<Box<PendingChanges>>>,
     /// The throttle time that the request has incurred so far.
     throttle: Cell<Duration>,
     /// Processing time that has not yet been charged to the request quota.
@@ -294,6 +297,7 @@ impl RequestContext {
             working_memory: RefCell::default(),
             fetch_memory: Cell::default(),
             turn: Cell::default(),
+            pending_audit: Cell::default(),
             acl_state: Cell::new(AclState::Unchecked),
         })
     }

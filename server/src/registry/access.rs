@@ -6,14 +6,15 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use corelog_broker::broker::BrokerConfig;
-use corelog_broker::security::audit::{Actor, AuditEvent, truncate_text};
+use corelog_broker::security::audit::{Actor, AuditEvent, PendingChanges, truncate_text};
 use corelog_broker::security::authorizer::{Authorizer, Operation, Resource};
 use corelog_broker::security::caller::Caller;
 use corelog_broker::security::node::HTTP_LISTENER;
 use corelog_broker::security::principal::{ANONYMOUS, principal_of};
 use engine_metadata::metadata::acls::Subject;
+use engine_runtime::io::linux;
 use registry::{Change, Error, Permissions, Scope};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::admin::clock::wall_clock_ms;
 
@@ -50,20 +51,23 @@ impl CallerAccess {
         self.authorizer.is_some()
     }
 
-    /// Writes a change to the audit log. A denial has been written already.
-    pub(super) fn audit_change(&self, change: &Change, error: Option<&Error>) {
+    /// Writes a change to the audit log. A denial has been written already. Waits while the audit log is blocked.
+    pub(super) async fn audit_change(&self, change: &Change, error: Option<&Error>) {
         let event = match error {
             Some(error) if error.status() == 403 => return,
             Some(error) if !error.may_have_changed() => AuditEvent::Rejected,
             _ => AuditEvent::Change,
         };
         let result = error.map_or(json!("done"), |error| json!([error.error_code.to_string()]));
-        self.audit(event, || json!({ "api": API, "changes": [truncate_text(&change.to_string())], "result": result }));
+        let details = json!({ "api": API, "result": result });
+        let lists = vec![vec![truncate_text(&change.to_string()).to_owned()]];
+        let mut pending = PendingChanges::default();
+        self.config.security.audit.record_change(wall_clock_ms(), event, &self.actor(), details, lists, &mut pending);
+        pending.write(linux::now, tokio::time::sleep).await;
     }
 
-    fn audit(&self, event: AuditEvent, details: impl FnOnce() -> Value) {
-        let actor = Actor { principal: Some(&self.principal), peer: self.peer, listener: HTTP_LISTENER, gateway: None };
-        self.config.security.audit.record(wall_clock_ms(), event, &actor, details);
+    fn actor(&self) -> Actor<'_> {
+        Actor { principal: Some(&self.principal), peer: self.peer, listener: HTTP_LISTENER, gateway: None }
     }
 }
 
@@ -77,7 +81,7 @@ impl Permissions for CallerAccess {
 
     fn audit_denial(&self, operation: Operation, scope: Scope<'_>) {
         let resource = resource_of(scope);
-        self.audit(AuditEvent::Denied, || {
+        self.config.security.audit.record(wall_clock_ms(), AuditEvent::Denied, &self.actor(), || {
             json!({
                 "api": API,
                 "operation": format!("{operation:?}"),

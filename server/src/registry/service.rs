@@ -95,7 +95,7 @@ impl Registry {
         let store = self.store_for(access, REQUEST_TIMEOUT);
         let outcome = self.with_session(access, |session| block_on(session.change(&store, change)));
         if outcome.as_ref().map_or(true, |outcome| outcome.has_changed) {
-            access.audit_change(change, outcome.as_ref().err());
+            block_on(access.audit_change(change, outcome.as_ref().err()));
         }
         outcome.map(|outcome| outcome.reply)
     }

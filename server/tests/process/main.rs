@@ -4,6 +4,7 @@
 //! No test depends on speed. Timeouts exist only to turn a hang into a failure.
 #![expect(clippy::disallowed_methods, reason = "a client of the process has no Io")]
 
+mod audit;
 mod backends;
 mod bad_commands;
 mod bad_input;

@@ -111,7 +111,8 @@ pub fn audit(broker: &Broker, context: &RequestContext, items: impl IntoIterator
 }
 
 /// Writes the changes of an admin request to the audit log, one line per element of `lists`. Every line repeats
-/// `errors`, the results of the whole request in response order.
+/// `errors`, the results of the whole request in response order. The dispatcher delays the response for the
+/// lines that do not fit into the queue.
 fn write(broker: &Broker, context: &RequestContext, mut lists: Vec<Vec<String>>, mut errors: Vec<ErrorCode>) {
     // A change that timed out may still take effect.
     let may_be_done = errors.iter().any(|error| matches!(error, ErrorCode::None | ErrorCode::RequestTimedOut));
@@ -130,13 +131,12 @@ fn write(broker: &Broker, context: &RequestContext, mut lists: Vec<Vec<String>>,
         true => "done".into(),
         false => split_into_lists(errors.iter().map(|error| error.name()), 1).concat().into(),
     };
-    for descriptions in lists {
-        broker.audit.record(
-            broker.io().wall_clock_ms(),
-            event,
-            &context.client.audit_actor(),
-            || json!({ "api": context.api_key.name(), "changes": descriptions, "result": result }),
-        );
+    let details = json!({ "api": context.api_key.name(), "result": result });
+    let actor = context.client.audit_actor();
+    let mut pending = context.pending_audit.take().unwrap_or_default();
+    broker.audit.record_change(broker.io().wall_clock_ms(), event, &actor, details, lists, &mut pending);
+    if !pending.is_empty() {
+        context.pending_audit.set(Some(pending));
     }
 }
 

@@ -1,15 +1,21 @@
 //! The audit log: one JSON line per failed authentication, denied operation and administrative change.
 //!
-//! Invariants: auditing never blocks a core, and lines have a limited size. Each event type has its own rate limit, so
-//! a flood of one cannot suppress another. Dropped lines are counted in a summary line. Callers must not pass secrets.
+//! Invariants: auditing never blocks a core, and lines have a limited size. Changes have no rate limit, and their
+//! requests wait while the queue is full. Each other event type has its own rate limit, so a flood of one cannot
+//! suppress another. Dropped lines are counted in a summary line. Callers must not pass secrets.
 
+mod queue;
+
+use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU32, AtomicU64};
-use std::sync::mpsc::SyncSender;
+use std::time::Duration;
 
+use engine_runtime::io::Instant;
 use serde_json::{Value, json};
 
+pub use self::queue::{AuditLines, AuditQueue};
 use crate::limits;
 
 /// The type of an audit event.
@@ -27,7 +33,7 @@ pub enum AuditEvent {
     /// A delegation token was created, renewed or expired.
     ///
     /// Users need no ACL for these operations, so they could flood the audit log. This event type therefore has its own
-    /// rate limit, separate from that of administrative changes.
+    /// queue, separate from that of administrative changes.
     Token,
 }
 
@@ -49,12 +55,6 @@ impl AuditEvent {
             AuditEvent::Token => "token_change",
         }
     }
-
-    /// Returns how many audit log lines of this event type may be written per second. Administrative changes get a
-    /// higher limit, because they matter most and only authorized clients cause them.
-    fn lines_per_second(self) -> u32 {
-        if self == AuditEvent::Change { 10 * limits::AUDIT_LINES_PER_SECOND } else { limits::AUDIT_LINES_PER_SECOND }
-    }
 }
 
 /// The client that an audit event is about.
@@ -69,50 +69,66 @@ pub struct Actor<'a> {
     pub gateway: Option<i32>,
 }
 
-/// A rate-limited handle for writing to the audit log. Each core has its own. One more is shared by the inter-node
-/// listener and the HTTP port.
+/// A handle for writing to the audit log, with its own rate limits. Each core has one. One more is shared by the
+/// inter-node listener and the HTTP port.
 ///
 /// Its methods take times in milliseconds since the Unix epoch.
 #[derive(Default)]
 pub struct Audit {
-    /// Channel to the writer thread; `None` if auditing is disabled.
-    lines: Option<SyncSender<String>>,
-    /// Per event type: the lines written in the current second, and the dropped lines not yet reported.
-    counts: [(AtomicU32, AtomicU64); AuditEvent::ALL.len()],
+    /// `None` if auditing is disabled.
+    queue: Option<AuditQueue>,
+    /// The lines of each event type that were written in the current second.
+    written: [AtomicU32; AuditEvent::ALL.len()],
 }
 
 impl Audit {
-    /// Creates a handle that sends to `lines`. `None` disables auditing.
-    pub fn new(lines: Option<SyncSender<String>>) -> Audit {
-        Audit { lines, counts: Default::default() }
+    /// Creates a handle that sends to `queue`. `None` disables auditing.
+    pub fn new(queue: Option<AuditQueue>) -> Audit {
+        Audit { queue, written: Default::default() }
     }
 
     /// Returns another handle that writes to the same audit log but is rate-limited independently.
     pub fn fork(&self) -> Audit {
-        Audit::new(self.lines.clone())
+        Audit::new(self.queue.clone())
     }
 
     /// Returns true if auditing is enabled.
     pub fn is_enabled(&self) -> bool {
-        self.lines.is_some()
+        self.queue.is_some()
     }
 
-    /// Writes an audit line with the fields of the JSON object returned by `details`. The line is dropped and counted
-    /// if it exceeds the rate limit or the queue is full.
+    /// Writes an audit line for an event that has changed nothing, with the fields of the JSON object returned by
+    /// `details`. The line is dropped and counted if it exceeds the rate limit or the queue is full.
     pub fn record(&self, now_ms: i64, event: AuditEvent, actor: &Actor<'_>, details: impl FnOnce() -> Value) {
-        let (written, dropped) = &self.counts[event as usize];
-        let line = || {
-            let mut line = details();
-            line["principal"] = actor.principal.map(truncate_text).into();
-            (line["peer"], line["listener"]) = (actor.peer.to_string().into(), actor.listener.into());
-            actor.gateway.into_iter().for_each(|node| line["gateway_node"] = node.into());
-            line
-        };
-        match written.load(Relaxed) < event.lines_per_second() {
-            _ if !self.is_enabled() => {}
-            true if self.send(now_ms, event.name(), line()) => _ = written.fetch_add(1, Relaxed),
-            _ => _ = dropped.fetch_add(1, Relaxed),
+        let Some(queue) = &self.queue else { return };
+        let written = &self.written[event as usize];
+        if written.load(Relaxed) < limits::AUDIT_LINES_PER_SECOND
+            && queue.try_push(event, || with_common_fields(details(), now_ms, event, actor))
+        {
+            written.fetch_add(1, Relaxed);
+        } else {
+            queue.count_missing(event, 1);
         }
+    }
+
+    /// Writes one audit line for each of `lists`, as the field `changes` beside those of the JSON object `details`. The
+    /// lines that do not fit into the queue are added to `pending`, unless the change was rejected.
+    pub fn record_change(
+        &self,
+        now_ms: i64,
+        event: AuditEvent,
+        actor: &Actor<'_>,
+        details: Value,
+        lists: Vec<Vec<String>>,
+        pending: &mut PendingChanges,
+    ) {
+        let Some(queue) = self.queue.clone() else { return };
+        if event == AuditEvent::Rejected {
+            return lists.iter().for_each(|list| self.record(now_ms, event, actor, || with_changes(&details, list)));
+        }
+        let fields = with_common_fields(details, now_ms, event, actor);
+        pending.0.push_back(PendingChange { queue, event, fields, lists: lists.into() });
+        pending.push_lines();
     }
 
     /// Writes an audit line for a failed authentication.
@@ -128,18 +144,79 @@ impl Audit {
     /// Resets the audit log's per-second rate limits, and logs how many lines were dropped. Must be called once per
     /// second.
     pub fn tick(&self, now_ms: i64) {
-        for (event, (written, dropped)) in AuditEvent::ALL.iter().zip(&self.counts) {
-            written.store(0, Relaxed);
-            let lines = dropped.swap(0, Relaxed);
-            if lines > 0 && !self.send(now_ms, "missing", json!({ "of": event.name(), "lines": lines })) {
-                dropped.fetch_add(lines, Relaxed);
-            }
-        }
+        self.written.iter().for_each(|written| written.store(0, Relaxed));
+        self.queue.iter().for_each(|queue| queue.report_missing(now_ms));
+    }
+}
+
+fn with_common_fields(mut line: Value, now_ms: i64, event: AuditEvent, actor: &Actor<'_>) -> Value {
+    line["time_ms"] = now_ms.into();
+    line["event"] = event.name().into();
+    line["principal"] = actor.principal.map(truncate_text).into();
+    line["peer"] = actor.peer.to_string().into();
+    line["listener"] = actor.listener.into();
+    actor.gateway.into_iter().for_each(|node| line["gateway_node"] = node.into());
+    line
+}
+
+fn with_changes(fields: &Value, changes: &[String]) -> Value {
+    let mut line = fields.clone();
+    line["changes"] = changes.into();
+    line
+}
+
+/// The lines of one request's changes that did not fit into the queue, oldest first. They stay in the request's own
+/// memory. If this is dropped, they count as missing.
+#[derive(Default)]
+pub struct PendingChanges(VecDeque<PendingChange>);
+
+struct PendingChange {
+    queue: AuditQueue,
+    event: AuditEvent,
+    fields: Value,
+    lists: VecDeque<Vec<String>>,
+}
+
+impl Drop for PendingChange {
+    fn drop(&mut self) {
+        self.queue.count_missing(self.event, self.lists.len() as u64);
+    }
+}
+
+impl PendingChanges {
+    /// Returns true if all lines are in the queue.
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
-    fn send(&self, now_ms: i64, event: &str, mut line: Value) -> bool {
-        (line["time_ms"], line["event"]) = (now_ms.into(), event.into());
-        self.lines.as_ref().is_some_and(|lines| lines.try_send(format!("{line}\n")).is_ok())
+    /// Moves lines to the queue until it is full. Returns true if any line has moved.
+    fn push_lines(&mut self) -> bool {
+        let mut has_moved = false;
+        while let Some(change) = self.0.front_mut() {
+            while let Some(list) = change.lists.front() {
+                if !change.queue.try_push(change.event, || with_changes(&change.fields, list)) {
+                    return has_moved;
+                }
+                change.lists.pop_front();
+                has_moved = true;
+            }
+            self.0.pop_front();
+        }
+        has_moved
+    }
+
+    /// Waits until all lines are in the queue. Gives up if the queue takes none for [`limits::MAX_AUDIT_WAIT`].
+    pub async fn write(mut self, now: impl Fn() -> Instant, sleep: impl AsyncFn(Duration)) {
+        let mut deadline = now() + limits::MAX_AUDIT_WAIT;
+        while let Some(change) = self.0.front() {
+            if now() >= deadline {
+                return change.queue.report_blocked();
+            }
+            sleep(limits::AUDIT_POLL_INTERVAL).await;
+            if self.push_lines() {
+                deadline = now() + limits::MAX_AUDIT_WAIT;
+            }
+        }
     }
 }
 
@@ -168,3 +245,6 @@ pub fn split_into_lists(items: impl IntoIterator<Item = impl ToString>, max: usi
     }
     lists
 }
+
+#[cfg(test)]
+mod tests;

@@ -16,6 +16,7 @@ use corelog_broker::broker::BrokerConfig;
 use corelog_broker::health::{is_live, is_ready};
 use corelog_broker::http_memory::Charge;
 use corelog_broker::metrics::{self, ProcFiles};
+use corelog_broker::security::local_peers;
 use engine_metadata::metadata::degraded::BrokerCondition;
 use engine_runtime::io::{Instant, linux};
 use engine_runtime::stats::{CoreStats, Gauge, ReplicationStats};
@@ -24,7 +25,7 @@ use tokio::sync::Mutex;
 use super::body::header_text;
 use super::origin::is_rebound_scrape;
 use super::preflight::Preflight;
-use crate::config::ConsoleConfig;
+use crate::config::{ConsoleConfig, Settings};
 use crate::gateway::login::HttpPeer;
 use crate::runtime;
 
@@ -55,6 +56,10 @@ impl AsRef<[u8]> for SharedPage {
 pub(super) struct Monitoring {
     config: Arc<BrokerConfig>,
     console: ConsoleConfig,
+    /// True if only this node's Unix user and root get more than the probes.
+    is_private: bool,
+    /// Held by the thread that looks up the Unix user of a client, so that there is at most one.
+    lookup_turn: Arc<Mutex<()>>,
     process: ProcFiles,
     /// The pages that may still be in use, oldest first. The lock is held while a page is rendered.
     pages: Mutex<Vec<Weak<MetricsPage>>>,
@@ -66,11 +71,21 @@ fn plain(status: StatusCode, text: impl Into<Body>) -> Response {
     (status, [(CONTENT_TYPE, PLAIN)], text.into()).into_response()
 }
 
+fn unauthorized(scheme: &str, text: impl Into<Body>) -> Response {
+    ([(WWW_AUTHENTICATE, format!("{scheme} realm=\"corelog\""))], plain(StatusCode::UNAUTHORIZED, text)).into_response()
+}
+
+fn no_thread(error: &std::io::Error) -> Response {
+    plain(StatusCode::SERVICE_UNAVAILABLE, format!("cannot start a thread: {error}\n"))
+}
+
 impl Monitoring {
-    pub(super) fn new(config: Arc<BrokerConfig>, console: ConsoleConfig) -> Monitoring {
+    pub(super) fn new(config: Arc<BrokerConfig>, settings: &Settings) -> Monitoring {
         Monitoring {
+            is_private: config.security.hides_metrics_from_other_users(&settings.security),
+            lookup_turn: Arc::default(),
             config,
-            console,
+            console: settings.console.clone(),
             process: ProcFiles::open(),
             pages: Mutex::default(),
             preflight_turn: Arc::default(),
@@ -94,18 +109,41 @@ impl Monitoring {
                     Some(_) => "the token or password is wrong",
                 };
                 security.audit.record_auth_failure(linux::wall_clock_ms(), &peer.actor(None), guard.scheme(), reason);
-                let challenge = [(WWW_AUTHENTICATE, format!("{} realm=\"corelog\"", guard.scheme()))];
-                (challenge, plain(StatusCode::UNAUTHORIZED, "authentication required; see --metrics-auth\n"))
-                    .into_response()
+                unauthorized(guard.scheme(), "authentication required; see --metrics-auth\n")
             }
             None if !PROBES.contains(&path) && is_rebound_scrape(&request, peer, &self.console) => {
                 plain(StatusCode::FORBIDDEN, "unknown host name; allow it with --console-host\n")
             }
+            None if self.is_private && !PROBES.contains(&path) => match self.refuse_other_user(peer).await {
+                Some(refusal) => refusal,
+                None => self.page(path, query).await,
+            },
             _ => self.page(path, query).await,
         };
         // Scripts read the response up to the end of the connection.
         response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         response
+    }
+
+    /// Returns the response for `peer`, unless it runs as this node's Unix user or as root.
+    async fn refuse_other_user(&self, peer: &HttpPeer) -> Option<Response> {
+        let turn = self.lookup_turn.clone().lock_owned().await;
+        let HttpPeer { address, local, .. } = *peer;
+        let check = move || {
+            let _turn = turn;
+            local_peers::check_peer(address, local)
+        };
+        let reason = match runtime::on_thread("peer-lookup", check).await {
+            Ok(checked) => checked.err()?,
+            Err(error) => return Some(no_thread(&error)),
+        };
+        let audit = &self.config.security.audit;
+        audit.record_auth_failure(linux::wall_clock_ms(), &peer.actor(None), "Unix user", &reason);
+        let text = format!(
+            "only the node's own Unix user and root may read this page, which names topics and groups: {reason}. Start \
+             the node with --metrics-auth FILE, and send the secret in that file\n"
+        );
+        Some(unauthorized("Bearer", text))
     }
 
     async fn page(self: &Arc<Self>, path: &str, query: &str) -> Response {
@@ -161,7 +199,7 @@ impl Monitoring {
         match runtime::on_thread("preflight", check).await {
             Ok(None) => plain(StatusCode::OK, "ok\n"),
             Ok(Some(objection)) => plain(StatusCode::CONFLICT, format!("{objection}\n")),
-            Err(error) => plain(StatusCode::SERVICE_UNAVAILABLE, format!("cannot start a thread: {error}\n")),
+            Err(error) => no_thread(&error),
         }
     }
 
@@ -186,7 +224,7 @@ impl Monitoring {
                 pages.push(Arc::downgrade(&page));
                 respond(page)
             }
-            Err(error) => plain(StatusCode::SERVICE_UNAVAILABLE, format!("cannot start a thread: {error}\n")),
+            Err(error) => no_thread(&error),
         }
     }
 }

@@ -50,7 +50,7 @@ use super::monitoring::Monitoring;
 use super::origin::check_host;
 use super::problem::Problem;
 use super::registry::{self, Port, RegistryApi};
-use crate::config::{ConsoleConfig, ConsoleMode, HttpAddress, Settings};
+use crate::config::{ConsoleMode, HttpAddress, Settings};
 use crate::gateway::connector::LocalNode;
 use crate::gateway::login::HttpPeer;
 use crate::registry::Registry;
@@ -135,10 +135,12 @@ pub fn start(
         runtime.spawn(Arc::new(server).accept(listener));
     }
     let Some(listener) = listener else { return Ok(None) };
-    let (server, listener, bound) =
-        Server::new(config, listener, router(config, &settings.console, apis)).map_err(failed)?;
+    let (server, listener, bound) = Server::new(config, listener, router(config, settings, apis)).map_err(failed)?;
     let scheme = if server.required_tls().is_some() { "https" } else { "http" };
     tracing::info!("metrics on {scheme}://{bound}/metrics");
+    if config.security.hides_metrics_from_other_users(&settings.security) {
+        tracing::info!("only this node's Unix user and root may read the metrics; --metrics-auth admits other users");
+    }
     let url = (settings.console.mode != ConsoleMode::Off && config.node.is_broker()).then(|| server.console_url(bound));
     let mut listeners = config.security.listeners.iter().filter(|it| it.config.endpoint_type == EndpointType::Broker);
     let is_exposed = url.is_some() && !server.bound.is_loopback() && listeners.any(|it| it.admits_anonymous());
@@ -188,8 +190,9 @@ fn listen_for_registry(address: SocketAddr) -> Result<std::net::TcpListener, Str
 }
 
 /// Returns the routes of the HTTP port. `apis` is `None` on a dedicated controller.
-fn router(config: &Arc<BrokerConfig>, console: &ConsoleConfig, apis: Option<(Arc<Api>, Arc<Registry>)>) -> Router {
-    let monitoring = Arc::new(Monitoring::new(config.clone(), console.clone()));
+fn router(config: &Arc<BrokerConfig>, settings: &Settings, apis: Option<(Arc<Api>, Arc<Registry>)>) -> Router {
+    let console = &settings.console;
+    let monitoring = Arc::new(Monitoring::new(config.clone(), settings));
     let router = Router::new().fallback(move |request: Request| {
         let (monitoring, (head, _)) = (monitoring.clone(), request.into_parts());
         async move {

@@ -1,5 +1,7 @@
 //! Identifies the Unix user of a process that has connected from this machine.
 
+use std::fs::File;
+use std::io::{BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
 
 /// The kernel's lists of the TCP sockets in this process's network.
@@ -14,9 +16,10 @@ fn own_user() -> u32 {
     unsafe { libc::geteuid() }
 }
 
+/// Returns the lines of a table one by one, because a busy machine has megabytes of them.
 #[expect(clippy::disallowed_methods, reason = "the kernel's tables do not exist in a simulation")]
-fn read_table(path: &str) -> Option<String> {
-    Some(String::from_utf8_lossy(&std::fs::read(path).ok()?).into_owned())
+fn read_table(path: &str) -> Option<impl Iterator<Item = String>> {
+    Some(BufReader::new(File::open(path).ok()?).lines().map_while(Result::ok))
 }
 
 /// Returns true if [`check_peer`] can work on this machine.
@@ -24,13 +27,13 @@ pub(super) fn can_check_peers() -> bool {
     read_table(SOCKET_TABLES[0]).is_some()
 }
 
-/// Checks that this process's user or root has opened the local connection from `peer` to `port`.
+/// Checks that this process's user or root has opened the local connection from `peer` to `port`. Blocks.
 ///
 /// # Errors
 /// The reason why the peer is not trusted.
-pub(super) fn check_peer(peer: SocketAddr, port: SocketAddr) -> Result<(), String> {
+pub fn check_peer(peer: SocketAddr, port: SocketAddr) -> Result<(), String> {
     let mut tables = SOCKET_TABLES.iter().cycle().take(SOCKET_TABLES.len() * READ_ATTEMPTS);
-    match tables.find_map(|table| owner(&read_table(table)?, peer, port)) {
+    match tables.find_map(|table| owner(read_table(table)?, peer, port)) {
         Some(user) if [own_user(), ROOT].contains(&user) => Ok(()),
         Some(user) => Err(format!("the peer runs as the user {user}, but this node runs as {}", own_user())),
         None => Err("the peer is not a running process of this machine".to_owned()),
@@ -38,9 +41,9 @@ pub(super) fn check_peer(peer: SocketAddr, port: SocketAddr) -> Result<(), Strin
 }
 
 /// Returns the user of the socket from `local` to `remote`. A closed socket has the inode 0, and appears to be root's.
-fn owner(table: &str, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
+fn owner(mut table: impl Iterator<Item = String>, local: SocketAddr, remote: SocketAddr) -> Option<u32> {
     let ends = [local, remote].map(|it| Some((it.ip().to_canonical(), it.port())));
-    table.lines().find_map(|line| match Vec::from_iter(line.split_whitespace())[..] {
+    table.find_map(|line| match Vec::from_iter(line.split_whitespace())[..] {
         [_, from, to, _, _, _, _, user, _, inode, ..] if [from, to].map(parse_address) == ends && inode != "0" => {
             user.parse().ok()
         }
@@ -72,6 +75,7 @@ mod tests {
                      4: 0000000000000000FFFF00000100007F:0003 \
                         0000000000000000FFFF00000100007F:0009 01 0:0 0:0 0 7 0 74";
         let address = |port| SocketAddr::from(([127, 0, 0, 1], port));
-        assert_eq!([1, 2, 3, 4].map(|port| owner(table, address(port), address(9))), [Some(1001), None, Some(7), None]);
+        let owner = |port| owner(table.lines().map(str::to_owned), address(port), address(9));
+        assert_eq!([1, 2, 3, 4].map(owner), [Some(1001), None, Some(7), None]);
     }
 }

@@ -15,7 +15,7 @@ pub mod controller_listener;
 pub mod ineffective;
 pub mod jaas;
 pub mod listener;
-mod local_peers;
+pub mod local_peers;
 pub mod node;
 pub mod preauth;
 pub mod principal;

@@ -75,7 +75,7 @@ pub struct Security {
     pub token_key: Option<TokenKey>,
     /// Names and passwords of the SCRAM users to create if the cluster has none.
     pub initial_users: Vec<(String, String)>,
-    /// Authentication for reading the metrics; `None` if they are open.
+    /// Authentication for reading the metrics; `None` without `--metrics-auth`.
     pub metrics: Option<MetricsAuth>,
     /// The handle through which the inter-node listener and the HTTP port write to the audit log. Each core
     /// makes its own copy, which is rate-limited separately.
@@ -248,6 +248,15 @@ impl Security {
     fn restricts_clients(&self) -> bool {
         let needs_login = !self.listeners.is_empty() && !self.listeners.iter().any(|it| it.admits_anonymous());
         needs_login || Scope::global(&self.configs).text("authorizer.class.name").is_some()
+    }
+
+    /// Returns true if only this node's Unix user and root may read the metrics, which name topics and groups.
+    pub fn hides_metrics_from_other_users(&self, flags: &SecurityConfig) -> bool {
+        let authenticates_nodes =
+            flags.cluster_secret.is_some() || flags.wants_secure_nodes || self.cluster_tls.is_some();
+        // A node without a listener cannot tell whether the brokers need a login.
+        let is_restricted = self.restricts_clients() || self.listeners.is_empty() && authenticates_nodes;
+        is_restricted && self.metrics.is_none() && !flags.is_insecure
     }
 
     /// Checks that it is safe to serve metrics on `address`.

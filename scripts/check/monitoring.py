@@ -233,7 +233,12 @@ def scrape(folder, node):
 
 
 def single_node(folder):
-    flags = f"--listen {SOURCE} --http {SOURCE_METRICS} --memory 256MiB --journal 32MiB --shards 1"
+    """Its second listener has an OAuth signing key, because only such a listener has that metric."""
+    (folder / "jwks.json").write_text(json.dumps({"keys": [{"kty": "RSA", "e": "AQAB", "n": "_" * 341 + "w"}]}))
+    flags = f"""--listen {SOURCE} --http {SOURCE_METRICS} --memory 256MiB --journal 32MiB --shards 1
+        --listen SASL_PLAINTEXT://127.0.0.1:0 --set sasl.enabled.mechanisms=OAUTHBEARER
+        --set sasl.oauthbearer.jwks.endpoint.url=file:{folder}/jwks.json
+        --set sasl.oauthbearer.expected.issuer=ours --set sasl.oauthbearer.expected.audience=ours"""
     return Broker([BROKER, *flags.split(), "--data-dir", folder / "source"], folder / "source.log")
 
 

@@ -64,6 +64,8 @@ struct Node {
     data_dirs: Vec<PathBuf>,
     /// The expiry of each TLS listener's certificate, in seconds since the Unix epoch.
     certificates: BTreeMap<String, i64>,
+    /// The number of usable OAuth signing keys of each listener that has a JWKS.
+    signing_keys: BTreeMap<String, usize>,
     settings: Arc<Settings>,
     /// The cluster metadata. Empty while the node starts.
     image: Arc<MetadataImage>,
@@ -102,6 +104,7 @@ pub fn page(config: &BrokerConfig, process: &ProcFiles) -> String {
         is_clustered,
         data_dirs: config.node.data_dirs.clone(),
         certificates: certificates.filter_map(|tls| Some((tls.listener().to_owned(), tls.expiry_s()?))).collect(),
+        signing_keys: config.security.signing_key_counts().map(|(name, keys)| (name.to_owned(), keys)).collect(),
         settings: settings.clone(),
         options: MetricsOptions::new(&image.broker_values(settings)),
         image,
@@ -195,6 +198,7 @@ fn example_node(core: &CoreStats) -> Node {
         is_clustered: false,
         data_dirs: vec!["data".into()],
         certificates: [("SSL".to_owned(), 0)].into(),
+        signing_keys: [("SASL_SSL".to_owned(), 0)].into(),
         settings: Arc::default(),
         image: Arc::new(image),
         has_current_metadata: true,

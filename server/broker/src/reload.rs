@@ -40,7 +40,7 @@ pub(crate) async fn start(broker: &Rc<Broker>) -> Result<(), String> {
         io.spawn(Class::Background, StoreWatcher::default().watch(broker.clone()));
     }
     let mut first_fetches = Vec::new();
-    for listener in security.listeners.iter().filter(|listener| jwks(listener).is_some()) {
+    for listener in security.listeners.iter().filter(|listener| listener.jwks().is_some()) {
         let (fetched, first_fetch) = local::oneshot();
         io.spawn(Class::Background, refresh_keys(io.clone(), listener.clone(), fetched));
         first_fetches.push(first_fetch);
@@ -131,13 +131,9 @@ pub(crate) async fn reload(broker: &Broker) -> Vec<String> {
         .unwrap_or_else(|error| vec![format!("cannot check for changed certificates ({error}); will retry")])
 }
 
-fn jwks(listener: &Listener) -> Option<&Jwks> {
-    Some(&listener.sasl.as_ref()?.validator.as_ref()?.jwks)
-}
-
 async fn fetch(io: &Io, listener: &Arc<Listener>) -> Result<(), String> {
     let listener = listener.clone();
-    io.spawn_blocking(move || jwks(&listener).map_or(Ok(()), Jwks::fetch))
+    io.spawn_blocking(move || listener.jwks().map_or(Ok(()), Jwks::fetch))
         .await
         .unwrap_or_else(|error| Err(error.to_string()))
 }
@@ -147,15 +143,20 @@ async fn fetch(io: &Io, listener: &Arc<Listener>) -> Result<(), String> {
 async fn refresh_keys(io: Io, listener: Arc<Listener>, tried: local::Sender<()>) {
     let mut fetched = fetch(&io, &listener).await;
     tried.send(());
-    let (keys, mut failures) = (jwks(&listener).expect("the listener has a JWKS source"), 0);
+    let (keys, mut failures) = (listener.jwks().expect("the listener has a JWKS source"), 0);
     let refresh = if keys.is_file() { keys.refresh.min(limits::TLS_RELOAD_INTERVAL) } else { keys.refresh };
     loop {
-        if let (Err(reason), 0) = (&fetched, failures) {
-            tracing::warn!(
-                "cannot refresh the OAuth signing keys (JWKS) ({reason}); the listener {} keeps its current keys \
-                 and will retry",
-                listener.config.name()
-            );
+        let name = listener.config.name();
+        match (&fetched, failures) {
+            (Err(reason), 0) => {
+                let effect = if keys.key_count() == 0 { "cannot admit token logins" } else { "keeps its current keys" };
+                tracing::warn!(
+                    "cannot refresh the OAuth signing keys (JWKS) ({reason}); the listener {name} {effect} and will \
+                     retry"
+                );
+            }
+            (Ok(()), 1..) => tracing::info!("the listener {name} has loaded the OAuth signing keys (JWKS)"),
+            _ => {}
         }
         failures = if fetched.is_ok() { 0 } else { failures + 1 };
         if failures > 0 {

@@ -243,6 +243,17 @@ tests:
         exp_samples:
           - {labels: '{instance="bad"}', value: 1}
 
+  - name: CorelogSigningKeysMissing
+    interval: 1m
+    input_series:
+      - {series: 'corelog_oauth_signing_keys{job="corelog",instance="bad",listener="SASL_SSL"}', values: '0x9'}
+      - {series: 'corelog_oauth_signing_keys{job="corelog",instance="good",listener="SASL_SSL"}', values: '0 2x8'}
+    promql_expr_test:
+      - expr: count by (instance) (ALERTS{alertname="CorelogSigningKeysMissing", alertstate="firing"})
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{instance="bad"}', value: 1}
+
   - name: CorelogCertificateExpiring
     interval: 1m
     input_series:
@@ -537,6 +548,7 @@ tests:
       - {series: 'corelog_dead_letter_stalled_partitions{job="corelog",instance="a"}', values: '1x69 stale _x119 0x19'}
       - {series: 'corelog_oldest_open_transaction_seconds{job="corelog",instance="a"}', values: '1500x69 stale _x119 0x19'}
       - {series: 'corelog_certificate_expiry_timestamp_seconds{job="corelog",instance="a",listener="SSL"}', values: '0x69 stale _x119 99999999x19'}
+      - {series: 'corelog_oauth_signing_keys{job="corelog",instance="a",listener="SASL_SSL"}', values: '0x69 stale _x119 1x19'}
       - {series: 'corelog_mirror_paused{job="corelog",instance="a",mirror="m"}', values: '0x69 stale _x119 0x19'}
       - {series: 'corelog_mirror_partitions{job="corelog",instance="a",mirror="m",state="stopped"}', values: '1x69 stale _x119 0x19'}
       - {series: 'corelog_mirror_lag_seconds{job="corelog",instance="a",mirror="m"}', values: '400x69 stale _x119 0x19'}
@@ -573,6 +585,7 @@ tests:
           - {labels: '{alertname="CorelogDeadLettersStalled"}', value: 1}
           - {labels: '{alertname="CorelogHangingTransaction"}', value: 1}
           - {labels: '{alertname="CorelogCertificateExpiring"}', value: 1}
+          - {labels: '{alertname="CorelogSigningKeysMissing"}', value: 1}
           - {labels: '{alertname="CorelogMirrorStopped"}', value: 1}
           - {labels: '{alertname="CorelogMirrorSourceSilent"}', value: 1}
           - {labels: '{alertname="CorelogMirrorLagging"}', value: 1}

@@ -369,6 +369,18 @@ groups:
             The certificate of the listener {{ $labels.listener }} on {{ $labels.instance }} expires within 14 days, or has expired.
           runbook: runbook.md#corelogcertificateexpiring
 
+      - alert: CorelogSigningKeysMissing
+        expr: |-
+          corelog_oauth_signing_keys == 0
+          or alert:corelog_held_while_down{alertname="CorelogSigningKeysMissing"}
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: >-
+            The listener {{ $labels.listener }} on {{ $labels.instance }} has no OAuth signing keys, so token logins fail.
+          runbook: runbook.md#corelogsigningkeysmissing
+
       - alert: CorelogFileDescriptorsLow
         expr: process_open_fds / process_max_fds > 0.9 and on (job, instance) corelog_ready
         for: 5m

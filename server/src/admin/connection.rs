@@ -284,7 +284,17 @@ impl Connection {
         let failed = |reason| AdminError::new(ErrorKind::Unauthenticated, format!("The login failed: {reason}"));
         let message = source.first_message().map_err(failed)?;
         self.choose_mechanism(Mechanism::OAuthBearer, deadline)?;
-        let challenge = self.token(message, deadline)?;
+        let challenge = self.token(message, deadline).map_err(|error| match error.kind {
+            ErrorKind::Unreachable => {
+                let address = &self.address;
+                let text = format!(
+                    "The broker at {address} closed the connection during the OAuth login. It may have no signing keys \
+                     yet; search its log for JWKS"
+                );
+                AdminError::new(ErrorKind::Unreachable, text)
+            }
+            _ => error,
+        })?;
         let reason = String::from_utf8_lossy(&challenge);
         match challenge.is_empty() {
             true => Ok(()),

@@ -65,12 +65,17 @@ impl Failures {
         true
     }
 
-    /// Records that a login that has begun has succeeded.
-    pub(super) fn succeed(&mut self, address: IpAddr, user: &str, now: Instant) {
-        let [user, network] = keys(address, user);
-        for key in [user.clone(), network] {
+    /// Records that a login that has begun does not count as failed.
+    pub(super) fn cancel(&mut self, address: IpAddr, user: &str) {
+        for key in keys(address, user) {
             self.failed.entry(key).and_modify(|(_, count)| *count = count.saturating_sub(1));
         }
+    }
+
+    /// Records that a login that has begun has succeeded.
+    pub(super) fn succeed(&mut self, address: IpAddr, user: &str, now: Instant) {
+        self.cancel(address, user);
+        let [user, _] = keys(address, user);
         self.succeeded.insert(user, now);
         trim(&mut self.succeeded, |time| *time);
     }

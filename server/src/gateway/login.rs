@@ -160,6 +160,8 @@ pub(crate) enum LoginError {
     /// No listener that the caller can use accepts this kind of secret.
     NotOffered,
     Rejected,
+    /// A listener has no keys with which it could check the token.
+    NoSigningKeys,
     TooManyFailures,
     /// The caller's address may have no connections at all.
     Banned,
@@ -276,6 +278,10 @@ impl Logins {
             let principal = failure.user.as_deref().map(principal_of);
             let (audit, actor) = (&self.node.config.security.audit, peer.actor(principal.as_deref()));
             audit.record_auth_failure(wall_clock_ms(), &actor, mechanism.name(), failure.reason);
+            if failure.is_temporary {
+                self.failures().cancel(peer.address.ip(), user);
+                return LoginError::NoSigningKeys;
+            }
             LoginError::Rejected
         })
     }
@@ -328,7 +334,7 @@ impl Logins {
                             ..Grant::new(Some(user), method_of(*mechanism), index)
                         });
                     }
-                    Some(Err(failure)) if best.is_none() || failure.user.is_some() => {
+                    Some(Err(failure)) if best.is_none() || failure.user.is_some() || failure.is_temporary => {
                         best = Some((*mechanism, failure))
                     }
                     Some(Err(_)) | None => {}

@@ -50,6 +50,7 @@ mod schema_decoding;
 mod schema_registry;
 mod security;
 mod setting_limit;
+mod signing_keys;
 mod staging;
 mod startup_errors;
 mod stopping;

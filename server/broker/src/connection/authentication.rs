@@ -97,9 +97,8 @@ struct Session {
     reauthenticated_at: Option<Instant>,
 }
 
-/// Result of processing a client's SASL token: the server's token and the session lifetime, or the error message for
-/// the client.
-type StepResult = Result<(Vec<u8>, Option<Duration>), String>;
+/// Result of processing a client's SASL token: the server's token and the session lifetime, or the failure.
+type StepResult = Result<(Vec<u8>, Option<Duration>), SaslFailure>;
 
 impl Authenticator {
     /// Returns true if the client has not yet authenticated on this connection.
@@ -205,7 +204,9 @@ impl Authenticator {
                 auth_bytes: token.into(),
                 session_lifetime_ms: lifetime.map_or(0, |time| time.as_millis() as i64),
             },
-            Err(message) => SaslAuthenticateResponse {
+            // Clients give up after an error code, but connect again after a closed connection.
+            Err(failure) if failure.is_temporary => return Err(ConnectionError::Unauthenticated(failure.reason)),
+            Err(SaslFailure { message, .. }) => SaslAuthenticateResponse {
                 error_code: ErrorCode::SaslAuthenticationFailed.code(),
                 error_message: Some(message.into()),
                 ..Default::default()
@@ -257,7 +258,7 @@ impl Authenticator {
         while io.now() < end && self.slot.as_ref().is_none_or(HandshakeSlot::is_held) {
             io.sleep_until(end.min(io.now() + limits::PREAUTH_CHECK_INTERVAL)).await;
         }
-        Err(failure.message)
+        Err(failure)
     }
 
     /// Starts a session for `identity` and returns its lifetime (`None` if unlimited). Fails if a re-authentication

@@ -111,6 +111,10 @@ async fn report(broker: &Broker, context: &RequestContext, request: NodeStatsReq
         slow_brokers: slow.collect(),
         flags: shared.flags.clone(),
         free_bytes_below_max_disk,
+        listeners_without_signing_keys: (broker.config.security.signing_key_counts())
+            .filter(|(_, keys)| *keys == 0)
+            .map(|(listener, _)| listener.to_owned())
+            .collect(),
         ..NodeStats::default()
     };
     (report.topics, report.omitted_topics) = busiest_topics(broker, context, request.max_topics).await;

@@ -174,6 +174,11 @@ fn identity(text: &mut Renderer<'_>, node: &Node) {
     for (listener, expiry_s) in &node.certificates {
         text.sample(name, &labels(&[("listener", listener)]), expiry_s);
     }
+    let name = "corelog_oauth_signing_keys";
+    text.family(name, "gauge", "Usable OAuth signing keys of each listener that has a JWKS. At 0, token logins fail.");
+    for (listener, keys) in &node.signing_keys {
+        text.sample(name, &labels(&[("listener", listener)]), keys);
+    }
     let help = "Seconds for which quotas have stopped client connections from being read, summed over the connections.";
     text.one(
         "corelog_throttled_seconds_total",

@@ -11,6 +11,7 @@ use rustls::pki_types::CertificateDer;
 use super::jaas::JaasSources;
 use super::principal::MappingRules;
 use super::sasl::Sasl;
+use super::sasl::jwks::Jwks;
 use super::scope::{Configs, Scope};
 use super::tls::{CertificateInfo, PeerAuth, Tls};
 use crate::limits;
@@ -133,6 +134,11 @@ impl Listener {
     /// Returns true if clients need neither a certificate nor a SASL login.
     pub fn admits_anonymous(&self) -> bool {
         self.sasl.is_none() && !self.requires_certificate()
+    }
+
+    /// Returns the keys that verify OAuth tokens, if the listener has a source for them.
+    pub fn jwks(&self) -> Option<&Jwks> {
+        Some(&self.sasl.as_ref()?.validator.as_ref()?.jwks)
     }
 
     /// Returns true if clients must present a certificate.

@@ -283,6 +283,11 @@ impl Security {
         self.listeners.iter().flat_map(|listener| &listener.sasl).any(|sasl| sasl.has_scram())
     }
 
+    /// Returns the name of each listener that has a JWKS, and the number of its usable keys.
+    pub fn signing_key_counts(&self) -> impl Iterator<Item = (&str, usize)> {
+        self.listeners.iter().filter_map(|listener| Some((listener.config.name(), listener.jwks()?.key_count())))
+    }
+
     /// Returns every reloadable TLS context: client listeners, inter-node and metrics.
     pub fn all_tls(&self) -> impl Iterator<Item = &Tls> {
         let metrics_tls = self.metrics.iter().flat_map(|auth| &auth.tls);

@@ -4,6 +4,7 @@
 //! Invariants: only [`SaslStep::Done`] yields an authenticated user, and failure messages for the client or the audit
 //! log never contain secrets.
 
+mod jwk;
 pub mod jwks;
 pub mod oauth;
 pub mod plain;
@@ -148,12 +149,15 @@ pub struct SaslFailure {
     /// The attempted user name, but only if that user exists. An unknown name may be a password typed into the wrong
     /// field.
     pub user: Option<String>,
+    /// True if the broker cannot check the credentials now. The client must not be told that they are wrong, because
+    /// it would not try again.
+    pub is_temporary: bool,
 }
 
 impl SaslFailure {
     /// Creates a failure that is not attributed to a user.
     pub fn new(message: impl Into<String>, reason: &'static str) -> SaslFailure {
-        SaslFailure { message: message.into(), reason, user: None }
+        SaslFailure { message: message.into(), reason, user: None, is_temporary: false }
     }
 
     /// Creates a failure with Kafka's generic "invalid credentials" message.

@@ -76,6 +76,8 @@ pub struct NodeStats {
     /// The bytes that the broker can still store before `--max-disk` deletes records. `None` without that limit, or if
     /// they are unknown.
     pub free_bytes_below_max_disk: Option<u64>,
+    /// The listeners that cannot admit token logins, because they have no usable OAuth signing key.
+    pub listeners_without_signing_keys: Vec<String>,
 }
 
 /// The kernel's account of the machine's CPU time. All times are in microseconds.

@@ -90,6 +90,7 @@ pub(in crate::admin) struct NodeFacts {
     pub expects_vote: bool,
     /// Whether the broker enforces ACLs.
     pub has_authorizer: Option<bool>,
+    pub listeners_without_signing_keys: Vec<String>,
     pub faults: StorageFaults,
     pub producer_memory: ProducerMemoryReport,
     pub stalled_cores: Vec<usize>,

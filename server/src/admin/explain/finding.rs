@@ -38,6 +38,7 @@ pub(crate) enum Cause {
     DirectoryFull,
     DirectoryOffline,
     CoreStalled,
+    SigningKeysMissing,
     OnlyReplicaDown,
     LastInSyncReplicaDown,
     AllReplicasDown,

@@ -99,6 +99,7 @@ pub(super) fn diagnose(facts: &Facts, id: i32) -> Vec<Finding> {
         dead_letters(facts, id),
         producers(facts, id),
         missing_authorizer(facts, id),
+        missing_signing_keys(facts, id),
     ];
     findings.into_iter().flatten().chain(node.disks()).collect()
 }
@@ -110,6 +111,18 @@ fn missing_authorizer(facts: &Facts, id: i32) -> Option<Finding> {
         Finding::new(Cause::AuthorizerMissing, format!("Node {id} does not enforce ACLs, but other brokers do."))
             .detail("Every client that the node admits has full access through it.")
             .step(format!("set authorizer.class.name on node {id}, and restart the node"), None)
+    })
+}
+
+/// Returns the finding that node `id` cannot check OAuth tokens.
+fn missing_signing_keys(facts: &Facts, id: i32) -> Option<Finding> {
+    let listeners = &facts.nodes.get(&id)?.listeners_without_signing_keys;
+    (!listeners.is_empty()).then(|| {
+        let summary = format!("Node {id} has no OAuth signing keys, so token logins on {} fail.", join(listeners));
+        Finding::new(Cause::SigningKeysMissing, summary)
+            .detail("The node keeps trying to load the keys, and clients keep trying to log in.")
+            .step("find the reason in the node's log under \"JWKS\"", None)
+            .step("check the provider, and sasl.oauthbearer.jwks.endpoint.url", None)
     })
 }
 

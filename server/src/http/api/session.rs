@@ -65,6 +65,11 @@ pub(super) fn login_problem(error: LoginError) -> Problem {
         LoginError::NeedsTls => failed(&format!("Passwords and tokens need TLS. {TLS_REMEDY}.")),
         LoginError::NotOffered => failed("No listener accepts this kind of login from this client."),
         LoginError::Rejected => failed("The user name and password, or the token, are not valid."),
+        LoginError::NoSigningKeys => Problem::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "Login unavailable",
+            "The node has no OAuth signing keys (JWKS) yet, so it cannot check the token. Try again.",
+        ),
         LoginError::TooManyFailures => Problem::too_many_requests("Too many logins from this address have failed."),
         LoginError::Banned => Problem::new(
             StatusCode::FORBIDDEN,

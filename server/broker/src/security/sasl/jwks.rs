@@ -1,20 +1,20 @@
 //! Fetches and caches the public keys that verify OAuth tokens (a JWKS, RFC 7517).
 //!
-//! Invariants: only asymmetric keys are kept, so a token is never accepted with an HMAC or `none` algorithm. A failed
-//! fetch keeps the previous keys. Cores never wait for a fetch: a token with an unknown key is rejected and triggers an
-//! early refresh.
+//! Invariants: a failed fetch keeps the previous keys. Cores never wait for a fetch: a token with an unknown key is
+//! rejected and triggers an early refresh.
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use credentials::http::{self, is_local};
-use jsonwebtoken::{Algorithm, DecodingKey};
 use rustls::pki_types::CertificateDer;
 use serde_json::Value;
 use url::Url;
 
+use super::jwk::{self, Key};
 use crate::security::scope::{Configs, Scope};
 use crate::security::stores::{Stores, read_file};
 
@@ -23,6 +23,8 @@ const MAX_KEYS: usize = 256;
 /// Maximum number of signing keys tried to verify an OAuth token that has no key id. Limits the CPU time that an
 /// unauthenticated client can consume.
 const MAX_KEYS_TRIED: usize = 8;
+/// Maximum number of skipped keys of one JWKS that get a log line of their own.
+const MAX_LOGGED_KEYS: usize = 32;
 
 /// A listener's cached token signing keys and their source. Shared by all cores.
 pub struct Jwks {
@@ -32,6 +34,8 @@ pub struct Jwks {
     /// The initial and maximum retry delay after a failure to load the OAuth signing keys.
     pub backoff: (Duration, Duration),
     keys: Mutex<Arc<[Key]>>,
+    /// The warnings about the last document, which a refresh does not repeat. No core takes this lock.
+    warnings: Mutex<Vec<String>>,
     needs_refresh: AtomicBool,
 }
 
@@ -39,12 +43,6 @@ enum Source {
     File(PathBuf),
     /// An HTTP(S) URL, with the truststore configs for its server. Without a truststore, the system's CAs are used.
     Url(Url, Configs),
-}
-
-struct Key {
-    id: Option<String>,
-    algorithms: Vec<Algorithm>,
-    public: DecodingKey,
 }
 
 impl Jwks {
@@ -74,6 +72,7 @@ impl Jwks {
             refresh: time("refresh"),
             backoff: (time("retry.backoff"), time("retry.backoff.max")),
             keys: Mutex::new(Arc::new([])),
+            warnings: Mutex::default(),
             needs_refresh: AtomicBool::new(false),
         };
         if jwks.is_file() {
@@ -114,16 +113,60 @@ impl Jwks {
         }
     }
 
-    /// Replaces the keys with those in `json`, skipping keys that are not for signatures or have an unsupported type.
+    /// Replaces the keys with those in `json`. Logs the keys that cannot verify tokens, and skips them.
     ///
     /// # Errors
     /// If `json` is not a JWKS.
     pub fn load(&self, json: &[u8]) -> Result<(), String> {
         let set: Value = serde_json::from_slice(json).unwrap_or_default();
-        let keys = set["keys"].as_array().ok_or("the document at sasl.oauthbearer.jwks.endpoint.url is not a JWKS")?;
-        let keys = keys.iter().filter_map(Key::from_jwk).take(MAX_KEYS).collect();
+        let all = set["keys"].as_array().ok_or("the document at sasl.oauthbearer.jwks.endpoint.url is not a JWKS")?;
+        let mut keys = Vec::new();
+        let mut warnings = Vec::new();
+        for (number, jwk) in (1..).zip(all) {
+            match if keys.len() < MAX_KEYS { Key::parse(jwk) } else { Err("the JWKS has too many keys") } {
+                Ok(key) => keys.push(key),
+                Err(_) if warnings.len() == MAX_LOGGED_KEYS => {}
+                Err(reason) => {
+                    let name = jwk["kid"]
+                        .as_str()
+                        .map_or(format!("number {number}"), |id| format!("\"{:.100}\"", id.escape_debug().to_string()));
+                    warnings.push(format!(
+                        "skipping the key {name} of the OAuth signing keys (JWKS), because {reason}; tokens that are \
+                         signed with that key are rejected"
+                    ));
+                }
+            }
+        }
+        let unnamed = all.len() - keys.len() - warnings.len();
+        if unnamed > 0 {
+            warnings.push(format!("skipping {unnamed} more of the OAuth signing keys (JWKS)"));
+        }
+        if keys.is_empty() {
+            warnings.push(
+                "none of the OAuth signing keys (JWKS) is usable, so token logins fail; check the provider, and \
+                 sasl.oauthbearer.jwks.endpoint.url"
+                    .to_owned(),
+            );
+        }
+        let mut previous = self.warnings.lock().expect("the lock of the JWKS warnings is not poisoned");
+        warnings.iter().filter(|it| !previous.contains(it)).for_each(|warning| tracing::warn!("{warning}"));
+        *previous = warnings;
+        let keys = keys.into();
         *self.keys.lock().expect("the JWKS lock is not poisoned") = keys;
         Ok(())
+    }
+
+    fn keys(&self) -> Arc<[Key]> {
+        self.keys.lock().expect("the JWKS lock is not poisoned").clone()
+    }
+
+    /// Returns the number of usable keys, which is 0 until the first fetch succeeds.
+    pub fn key_count(&self) -> usize {
+        self.keys().len()
+    }
+
+    pub(super) fn request_refresh(&self) {
+        self.needs_refresh.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn verify(
@@ -133,13 +176,14 @@ impl Jwks {
         signed: &str,
         signature: &str,
     ) -> Result<(), &'static str> {
-        let keys = self.keys.lock().expect("the JWKS lock is not poisoned").clone();
+        if !jwk::is_supported(algorithm) {
+            return Err("the token's algorithm is not supported");
+        }
+        let keys = self.keys();
         let named = || keys.iter().filter(|key| id.is_none() || key.id.as_deref() == id);
-        let algorithm: Algorithm = algorithm.parse().map_err(|_| "the token's algorithm is not supported")?;
-        let verifies = |key: &Key| {
-            jsonwebtoken::crypto::verify(signature, signed.as_bytes(), &key.public, algorithm).unwrap_or(false)
-        };
-        if named().filter(|key| key.algorithms.contains(&algorithm)).take(MAX_KEYS_TRIED).any(verifies) {
+        let signature = BASE64_URL_SAFE_NO_PAD.decode(signature).unwrap_or_default();
+        let mut verifiers = named().filter_map(|key| key.verifier(algorithm)).take(MAX_KEYS_TRIED);
+        if verifiers.any(|verifier| verifier.verify_sig(signed.as_bytes(), &signature).is_ok()) {
             return Ok(());
         }
         if id.is_some() && named().next().is_some() {
@@ -148,31 +192,8 @@ impl Jwks {
                  token names",
             );
         }
-        self.needs_refresh.store(true, Ordering::Relaxed);
+        self.request_refresh();
         Err("the token's signing key is unknown: none of the broker's OAuth signing keys (JWKS) matches the token")
-    }
-}
-
-impl Key {
-    fn from_jwk(jwk: &Value) -> Option<Key> {
-        use Algorithm as A;
-        let text = |name| jwk[name].as_str();
-        let (algorithms, public): (&[Algorithm], _) = match (text("kty")?, text("crv")) {
-            _ if text("use").is_some_and(|purpose| purpose != "sig") => return None,
-            ("RSA", _) => (
-                &[A::RS256, A::RS384, A::RS512, A::PS256, A::PS384, A::PS512],
-                DecodingKey::from_rsa_components(text("n")?, text("e")?),
-            ),
-            ("EC", Some("P-256")) => (&[A::ES256], DecodingKey::from_ec_components(text("x")?, text("y")?)),
-            ("EC", Some("P-384")) => (&[A::ES384], DecodingKey::from_ec_components(text("x")?, text("y")?)),
-            ("OKP", Some("Ed25519")) => (&[A::EdDSA], DecodingKey::from_ed_components(text("x")?)),
-            _ => return None,
-        };
-        let is_allowed = |algorithm: &Algorithm| {
-            text("alg").is_none_or(|only| only.parse().is_ok_and(|only: Algorithm| only == *algorithm))
-        };
-        let algorithms = algorithms.iter().copied().filter(is_allowed).collect();
-        Some(Key { id: text("kid").map(str::to_owned), algorithms, public: public.ok()? })
     }
 }
 

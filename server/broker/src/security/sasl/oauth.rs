@@ -140,6 +140,11 @@ pub(super) fn authenticate(
 ) -> Result<SaslStep, SaslFailure> {
     let (authorization_id, token) = parse(message)
         .ok_or_else(|| SaslFailure::invalid(Mechanism::OAuthBearer, "the OAUTHBEARER message is malformed"))?;
+    if let Some(validator) = validator.filter(|it| it.jwks.key_count() == 0) {
+        validator.jwks.request_refresh();
+        let reason = "the broker has no OAuth signing keys (JWKS) yet";
+        return Err(SaslFailure { is_temporary: true, ..SaslFailure::new(reason, reason) });
+    }
     let identity = match validator
         .ok_or("the listener has no JWKS URL configured")
         .and_then(|validator| validator.validate(token, now_ms))

@@ -198,7 +198,7 @@ pub(super) fn random_bytes(len: usize) -> io::Result<Vec<u8>> {
 }
 
 /// Creates a file without a name on the filesystem of `dir`, for writing with the open `flags`. It uses direct I/O
-/// where a node with `direct_io` would.
+/// where a node with `direct_io` would, and fails with `Unsupported` where that node would not start.
 #[expect(clippy::disallowed_methods, reason = "runs before any core has an Io")]
 pub(super) fn unnamed_file(dir: &Path, direct_io: DirectIo, flags: i32) -> io::Result<File> {
     static NAMES: AtomicU64 = AtomicU64::new(0);
@@ -214,14 +214,17 @@ pub(super) fn unnamed_file(dir: &Path, direct_io: DirectIo, flags: i32) -> io::R
         }
         file => file,
     };
-    match direct_io {
-        DirectIo::Off => create(flags),
-        DirectIo::On => create(flags | libc::O_DIRECT),
-        DirectIo::Auto => match create(flags | libc::O_DIRECT) {
-            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => create(flags),
-            file => file,
-        },
+    if direct_io != DirectIo::Off {
+        match create(flags | libc::O_DIRECT) {
+            Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {}
+            Ok(file) if !linux::allows_direct_io(&file) => {}
+            file => return file,
+        }
     }
+    if direct_io == DirectIo::On {
+        return Err(io::Error::new(io::ErrorKind::Unsupported, "no direct I/O in blocks of 4 KiB"));
+    }
+    create(flags)
 }
 
 #[cfg(test)]

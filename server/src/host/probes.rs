@@ -155,19 +155,27 @@ fn access(host: &Host, dir: &Path, is_journal_dir: bool) -> Outcome {
     pass(format!("this user can {} {}", if exists { "write to" } else { "create" }, dir.display()))
 }
 
-/// Decides by the type of the filesystem, because a filesystem may accept `O_DIRECT` and still use the page cache.
+/// Opens a file as a node would. If that succeeds, the type of the filesystem decides, because a filesystem may accept
+/// `O_DIRECT` and still use the page cache.
 fn direct_io(host: &Host, dir: &Path, requested: DirectIo) -> Outcome {
     if requested == DirectIo::Off {
         return pass(format!("off for {}, as --direct-io requests", dir.display()));
     }
-    let (mount, dir) = (Mount::of(host, dir)?, dir.display());
+    let mount = Mount::of(host, dir)?;
+    let opened = unnamed_file(&host.path(host.nearest_existing(dir)?), DirectIo::On, 0);
+    let is_refused = opened.is_err_and(|error| error.kind() == io::ErrorKind::Unsupported) || mount.kind == "ramfs";
+    let is_journaled = mount.kind == "ext4" && mount.options.iter().any(|option| option == "data=journal");
+    let dir = dir.display();
+    let remedy = match is_journaled {
+        true => "data=journal turns off direct I/O, so mount it with data=ordered",
+        false => "use ext4 or XFS with sectors of at most 4 KiB",
+    };
     match mount.kind.as_str() {
-        "ext4" if mount.options.iter().any(|option| option == "data=journal") => warn(format!(
-            "data=journal turns off direct I/O for {dir}; mount it with data=ordered, or use --direct-io off"
-        )),
+        _ if is_refused && requested == DirectIo::On => fail(format!("not supported for {dir}; {remedy}")),
+        _ if is_refused || is_journaled => {
+            warn(format!("not supported for {dir}, so the broker uses slower buffered I/O; {remedy}"))
+        }
         "ext4" | "xfs" | "btrfs" | "f2fs" => pass(format!("supported for {dir}")),
-        "ramfs" if requested == DirectIo::On => fail(format!("not supported for {dir}; use ext4 or XFS")),
-        "ramfs" => warn(format!("not supported for {dir}, so the broker uses slower buffered I/O; use ext4 or XFS")),
         _ => Some((Verdict::Skip, format!("unknown for {dir} (--disk tests it)"))),
     }
 }

@@ -43,7 +43,7 @@ use super::driver::{Driver, Operation};
 use super::{Class, DirEntry, DiskSpace, Instant, OpenMode, system};
 
 pub use super::system::{
-    Hangups, canonical_host_name, disk_space, inherited_cpus, max_address_space, permitted_cpus,
+    Hangups, allows_direct_io, canonical_host_name, disk_space, inherited_cpus, max_address_space, permitted_cpus,
     raise_descriptor_limit, use_builtin_resolvers,
 };
 pub(super) use blocking::{resolve, spawn_blocking};

@@ -7,10 +7,12 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, IntoRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicI32, AtomicI64, Ordering};
 
 use crate::io::DiskSpace;
+use crate::io::buffer::BLOCK;
 
 fn check(result: i32) -> io::Result<i32> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
@@ -343,14 +345,56 @@ pub fn disk_space(at: &Path) -> io::Result<DiskSpace> {
         check(libc::statvfs(name.as_ptr(), &raw mut stat))?;
         stat
     };
+    let device = at.metadata()?.dev();
     let bytes = |blocks| if stat.f_blocks == 0 { UNREPORTED_DISK_BYTES } else { blocks * stat.f_frsize };
     Ok(DiskSpace {
-        id: stat.f_fsid,
+        id: filesystem_id(device, libc::major(device) == 0 && is_btrfs(&name)?, stat.f_fsid),
         bytes: bytes(stat.f_blocks.saturating_sub(stat.f_bfree.saturating_sub(stat.f_bavail))),
         bytes_available: bytes(stat.f_bavail),
         // A filesystem without an inode limit reports zero inodes.
         files_available: if stat.f_files == 0 { u64::MAX } else { stat.f_favail },
     })
+}
+
+fn is_btrfs(path: &CStr) -> io::Result<bool> {
+    // SAFETY: the path ends with a zero byte, and the result is valid memory of the right type.
+    unsafe {
+        let mut stat: libc::statfs = std::mem::zeroed();
+        check(libc::statfs(path.as_ptr(), &raw mut stat))?;
+        Ok(stat.f_type == libc::BTRFS_SUPER_MAGIC)
+    }
+}
+
+/// Returns [`DiskSpace::id`] for a path with this `st_dev` and `f_fsid`.
+///
+/// The device number tells mounted filesystems apart, whereas `f_fsid` is equal on the clones of an ext4 image. Only
+/// btrfs gives each subvolume a device number of its own. The lower half of its `f_fsid` depends only on the
+/// filesystem's UUID, which the kernel keeps unique among the mounted ones. The upper half has the subvolume's id.
+fn filesystem_id(device: u64, is_btrfs: bool, fsid: u64) -> u64 {
+    const BTRFS_FLAG: u64 = 1 << 63;
+    if is_btrfs { BTRFS_FLAG | (fsid & u64::from(u32::MAX)) } else { device }
+}
+
+/// Returns false if the kernel reports that `file` has no direct I/O in aligned blocks of 4 KiB, as on a disk with
+/// larger sectors. Opening such a file with `O_DIRECT` succeeds, but its reads and writes then fail or use the page
+/// cache. Kernels before 6.1 and some filesystems report nothing.
+pub fn allows_direct_io(file: &std::fs::File) -> bool {
+    let descriptor = libc::c_long::from(file.as_raw_fd());
+    let flags = libc::c_long::from(libc::AT_EMPTY_PATH);
+    let wanted = libc::c_long::from(libc::STATX_DIOALIGN);
+    // SAFETY: the empty path ends with a zero byte, and the result is valid memory of the right type. If the call
+    // fails, the result stays zero.
+    let stat = unsafe {
+        let mut stat: libc::statx = std::mem::zeroed();
+        libc::syscall(libc::SYS_statx, descriptor, c"".as_ptr(), flags, wanted, &raw mut stat);
+        stat
+    };
+    stat.stx_mask & libc::STATX_DIOALIGN == 0 || is_block_aligned([stat.stx_dio_mem_align, stat.stx_dio_offset_align])
+}
+
+/// Returns true if a block meets these alignments in bytes. An alignment of 0 means that there is no direct I/O.
+fn is_block_aligned(alignments: [u32; 2]) -> bool {
+    alignments.into_iter().all(|bytes| BLOCK.is_multiple_of(bytes as usize))
 }
 
 /// Returns true if `file` is also open through another open file description, in any process. The kernel grants a write
@@ -504,4 +548,25 @@ pub(super) fn with_signals_blocked<T>(start: impl FnOnce() -> T) -> T {
     // SAFETY: `previous` was filled above.
     unsafe { libc::pthread_sigmask(libc::SIG_SETMASK, &raw const previous, std::ptr::null_mut()) };
     result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The values are from two loop devices with one ext4 image, and from two subvolumes of one btrfs.
+    #[test]
+    fn each_filesystem_has_one_id_of_its_own() {
+        let cloned = 0x991c_0572_c0cd_c32a;
+        assert_ne!(filesystem_id(1792, false, cloned), filesystem_id(1793, false, cloned));
+        let subvolume = filesystem_id(47, true, 0xa8e9_5dc0_4a89_8254);
+        assert_eq!(subvolume, filesystem_id(48, true, 0xa8e9_5dc1_4a89_8254));
+        assert_ne!(subvolume, filesystem_id(49, true, 0xa8e9_5dc0_1234_5678));
+    }
+
+    #[test]
+    fn direct_io_needs_sectors_of_at_most_one_block() {
+        assert!([[4, 512], [512, 4096], [4096, 4096]].into_iter().all(is_block_aligned));
+        assert!(![[512, 16_384], [16_384, 512], [0, 0]].into_iter().any(is_block_aligned));
+    }
 }

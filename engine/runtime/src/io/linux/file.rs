@@ -40,6 +40,7 @@ pub(super) async fn open(core: &Rc<Core>, path: &Path, mode: OpenMode) -> io::Re
     if core.direct_io != DirectIo::Off {
         match open_with(core, path, flags | libc::O_DIRECT).await {
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {}
+            Ok(file) if !system::allows_direct_io(&file) => {}
             opened => return Ok(LinuxFile { core: core.clone(), file: opened?, buffered: None }),
         }
         if core.direct_io == DirectIo::On {
@@ -55,8 +56,9 @@ pub(super) async fn open(core: &Rc<Core>, path: &Path, mode: OpenMode) -> io::Re
         static WARNED: Once = Once::new();
         WARNED.call_once(|| {
             tracing::warn!(
-                "the filesystem of {} does not support direct I/O (O_DIRECT); using buffered I/O, which is as durable \
-                 but slower, and fills the page cache. Use ext4 or XFS, or set --direct-io off to omit this warning",
+                "the filesystem of {} does not support direct I/O (O_DIRECT) in blocks of 4 KiB; using buffered I/O, \
+                 which is as durable but slower, and fills the page cache. Use ext4 or XFS with sectors of at most \
+                 4 KiB, or set --direct-io off to omit this warning",
                 path.display()
             );
         });
@@ -77,8 +79,8 @@ pub(in crate::io) fn unshared_len(path: &Path) -> Option<u64> {
 
 fn no_direct_io(path: &Path) -> io::Error {
     let message = format!(
-        "{}: the filesystem does not support direct I/O (O_DIRECT); put the data directory on ext4 or XFS, or use \
-         --direct-io auto",
+        "{}: the filesystem does not support direct I/O (O_DIRECT) in blocks of 4 KiB; put the data directory on ext4 \
+         or XFS with sectors of at most 4 KiB, or use --direct-io auto",
         path.display()
     );
     io::Error::new(io::ErrorKind::Unsupported, message)

@@ -21,6 +21,7 @@ use futures_lite::StreamExt;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};
+use object_store::list::{PaginatedListOptions, PaginatedListStore};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as ObjectPath;
 use object_store::prefix::PrefixStore;
@@ -33,7 +34,18 @@ use self::endpoint::Endpoints;
 use self::responses::CheckingConnector;
 use crate::runtime;
 
-type Client = Arc<dyn object_store::ObjectStore>;
+#[derive(Clone)]
+struct Client {
+    objects: Arc<dyn object_store::ObjectStore>,
+    /// A whole bucket, and the store's directory in it. The library's other listings hide their pages.
+    pages: Option<(Arc<dyn PaginatedListStore>, ObjectPath)>,
+}
+
+impl std::fmt::Debug for Client {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        std::fmt::Display::fmt(&self.objects, out)
+    }
+}
 
 /// Where the objects are stored (`--remote-store`).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -153,9 +165,8 @@ impl RemoteConfig {
     /// Creates a client, without contacting the store. This loads the credentials again.
     fn connect(&self) -> Result<Client, String> {
         let client = match &self.location {
-            Location::Directory(dir) => {
-                LocalFileSystem::new_with_prefix(dir).map(|files| Arc::new(files.with_fsync(true)) as Client)
-            }
+            Location::Directory(dir) => LocalFileSystem::new_with_prefix(dir)
+                .map(|files| Client { objects: Arc::new(files.with_fsync(true)), pages: None }),
             Location::Bucket { service: Service::S3, bucket, prefix } => {
                 self.s3_builder(bucket).with_client_options(self.options()?).build().map(|store| below(store, prefix))
             }
@@ -193,8 +204,8 @@ fn no_retries() -> RetryConfig {
     RetryConfig { max_retries: 0, ..RetryConfig::default() }
 }
 
-fn below(store: impl object_store::ObjectStore, prefix: &str) -> Client {
-    Arc::new(PrefixStore::new(store, prefix))
+fn below(store: impl object_store::ObjectStore + PaginatedListStore + Clone, prefix: &str) -> Client {
+    Client { objects: Arc::new(PrefixStore::new(store.clone(), prefix)), pages: Some((Arc::new(store), prefix.into())) }
 }
 
 #[derive(Debug)]
@@ -283,7 +294,20 @@ impl Backend {
         name: &ObjectPath,
         range: std::ops::Range<u64>,
     ) -> object_store::Result<Bytes> {
-        let result = client.get_opts(name, GetOptions::new().with_range(Some(range))).await?;
+        // The library refuses an empty range.
+        if range.is_empty() {
+            return client.objects.head(name).await.map(|_| Bytes::new());
+        }
+        let start = range.start;
+        let result = match client.objects.get_opts(name, GetOptions::new().with_range(Some(range))).await {
+            Ok(result) => result,
+            Err(error) => {
+                let ends_before_range = errors::is_unsatisfiable_range(&error)
+                    || errors::is_rejected_by_library(&error)
+                        && client.objects.head(name).await.is_ok_and(|object| object.size <= start);
+                return if ends_before_range { Ok(Bytes::new()) } else { Err(error) };
+            }
+        };
         let GetResultPayload::Stream(mut chunks) = result.payload else { return result.bytes().await };
         let length = (result.range.end - result.range.start) as usize;
         let mut buffer = self.buffers.take(length);
@@ -307,7 +331,7 @@ impl Backend {
                 _ => unavailable(error),
             };
             if let Some(names) = served.await.map_err(unavailable)?.map_err(to_store_error)? {
-                return Ok(StoreResponse { names, ..response });
+                return Ok(StoreResponse { next_page: names.get(MAX_LISTED_NAMES - 1).cloned(), names, ..response });
             }
         }
         let cached = self.cached_client().clone();
@@ -322,7 +346,7 @@ impl Backend {
         };
         match request {
             StoreRequest::Put { name, bytes } => {
-                client.put(&name.into(), bytes.into()).await.map_err(|error| self.on_failure(&error))?;
+                client.objects.put(&name.into(), bytes.into()).await.map_err(|error| self.on_failure(&error))?;
             }
             StoreRequest::Get { name, range } => {
                 let name = ObjectPath::from(name);
@@ -334,10 +358,10 @@ impl Backend {
                     }
                 }
             }
-            StoreRequest::List { directory, after } => response.names = self.list(&client, &directory, &after).await?,
+            StoreRequest::List { directory, after, page } => return self.list(&client, &directory, &after, page).await,
             StoreRequest::Delete { name } => {
                 let name = ObjectPath::from(name);
-                if let Err(error) = client.delete(&name).await {
+                if let Err(error) = client.objects.delete(&name).await {
                     self.confirm_missing(&client, &name, &error).await?;
                 }
             }
@@ -345,40 +369,33 @@ impl Backend {
         Ok(response)
     }
 
-    /// Serves [`StoreRequest::List`]. Some servers ignore `after`. A wrong order is an error, because the next page
-    /// would leave out names.
-    async fn list(&self, client: &Client, directory: &str, after: &str) -> Result<Vec<String>, StoreError> {
-        let directory = ObjectPath::from(directory);
-        let mut listed = match after.is_empty() {
-            true => client.list(Some(&directory)),
-            false => client.list_with_offset(Some(&directory), &ObjectPath::parse(after).map_err(unavailable)?),
-        };
+    /// Serves [`StoreRequest::List`] from a bucket.
+    async fn list(
+        &self,
+        client: &Client,
+        directory: &str,
+        after: &str,
+        page_token: Option<String>,
+    ) -> Result<StoreResponse, StoreError> {
+        let (bucket, root) = client.pages.as_ref().expect("a directory is listed without the library");
+        let root = if root.is_root() { String::new() } else { format!("{root}/") };
+        let offset = if after.is_empty() { None } else { Some(format!("{root}{after}")) };
+        let options =
+            PaginatedListOptions { offset, page_token, max_keys: Some(MAX_LISTED_NAMES), ..Default::default() };
+        let listed = bucket.list_paginated(Some(&format!("{root}{directory}/")), options).await;
+        let listed = listed.map_err(|error| self.on_failure(&error))?;
         let mut names = Vec::new();
-        let mut previous = String::new();
-        while names.len() < MAX_LISTED_NAMES {
-            let Some(object) = listed.try_next().await.map_err(|error| self.on_failure(&error))? else { break };
+        for object in listed.result.objects {
+            let key: &str = object.location.as_ref();
+            let outside = || unavailable(format!("the store lists {key:.200} from another prefix; check the server"));
+            let name = key.strip_prefix(&root).ok_or_else(outside)?;
             // Some tools create an object for each folder.
-            if object.location == directory {
-                continue;
-            }
-            let name = object.location.to_string();
-            if !object.location.prefix_matches(&directory) {
-                return Err(unavailable(format!(
-                    "the store lists {name:.200} from another directory; check the server"
-                )));
-            }
-            if name <= previous {
-                return Err(unavailable(format!(
-                    "the store lists {name:.200} after {previous:.200}; use a store with sorted listings, which \
-                     excludes S3 directory buckets and Azure accounts with a hierarchical namespace"
-                )));
-            }
-            previous.clone_from(&name);
-            if name.as_str() > after {
-                names.push(name);
+            if name != directory {
+                names.push(name.to_owned());
             }
         }
-        Ok(names)
+        let next_page = listed.page_token.filter(|token| !token.is_empty());
+        Ok(StoreResponse { names, next_page, ..StoreResponse::default() })
     }
 
     /// Succeeds if `error` means that the object `name` is missing. A missing bucket has the same HTTP status, so a
@@ -390,16 +407,18 @@ impl Backend {
         if matches!(self.config.location, Location::Directory(_)) || errors::names_missing_object(error) {
             return Ok(());
         }
-        let mut listed = client.list(Some(name));
-        listed.try_next().await.map(drop).map_err(|error| self.on_failure(&error))
+        self.list(client, name.as_ref(), "", None).await.map(drop)
     }
 
     /// Converts an error that is not about a missing object. After a denial, the credentials are loaded again.
     fn on_failure(&self, error: &Error) -> StoreError {
+        if errors::is_about_archive(error) {
+            return StoreError::denied(errors::code(error));
+        }
         if errors::is_denial(error) {
             self.cached_client().take();
             // The server's response can quote the access key.
-            return StoreError::new(StoreErrorKind::Denied, "the store denies access with these credentials");
+            return StoreError::denied(errors::code(error));
         }
         let is_missing = matches!(error, Error::NotFound { .. }) || errors::names_missing_bucket(error);
         match &self.config.location {
@@ -408,6 +427,9 @@ impl Backend {
                 unavailable(format!(
                     "the {noun} {bucket} does not exist; create it, or correct --remote-store or --remote-endpoint"
                 ))
+            }
+            Location::Directory(_) if errors::is_file_denied(error) => {
+                StoreError::new(StoreErrorKind::Denied, errors::describe(error, false))
             }
             _ => unavailable(errors::describe(error, self.has_secret_urls)),
         }
@@ -424,7 +446,8 @@ fn serve_directory(root: &Path, request: &StoreRequest) -> std::io::Result<Optio
     check_no_link(root, request)?;
     let mut names = Vec::new();
     match request {
-        StoreRequest::List { directory, after } => {
+        StoreRequest::List { directory, after, page } => {
+            let after = page.as_ref().unwrap_or(after);
             // A directory's name ends in `/`, which gives it the position of its files in the order.
             let mut pending = BTreeSet::from([format!("{directory}/")]);
             let mut max_pending = 2 * MAX_LISTED_NAMES;

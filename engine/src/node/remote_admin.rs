@@ -317,7 +317,8 @@ impl RemoteAdmin {
             if verified.problems.is_empty() {
                 return Ok(verified);
             }
-            // In the wrong store every object is missing. A commit deletes objects, and a response can be damaged.
+            // In the wrong store every object is missing, and with wrong credentials every object is denied. A commit
+            // deletes objects, and a response can be damaged.
             self.check_owner().await?;
             attempts += usize::from(self.find(topic, partition)?.1 == pointer);
             if attempts == 2 {

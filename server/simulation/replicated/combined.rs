@@ -227,6 +227,9 @@ impl Seed {
     fn inject_store_fault(&mut self, cluster: &Cluster) {
         let Some(tiering) = &mut self.tiering else { return };
         tiering.inject_fault(cluster);
+        for name in tiering.inject_quirks(cluster) {
+            *self.outcome.tally.entry(name).or_default() += 1;
+        }
         if !self.layout.features.has(Feature::StoreRefusals) || !self.rng.one_in(2) {
             return;
         }
@@ -352,9 +355,12 @@ impl<'a> ClusterRun<'a> {
     /// Ends the cluster at an arbitrary moment after its first backup. Only the remote store remains.
     fn lose_cluster(&mut self) {
         let store = self.seed.tiering.as_ref().expect("a seed with a restore has a store").store.clone();
+        let backups = |run: &Self| {
+            let image = run.cluster.brokers().iter().find_map(|broker| broker.image())?;
+            Some(format!("backup/{}/metadata/", image.instance_id))
+        };
         let has_backup = |run: &Self| {
-            let Some(image) = run.cluster.brokers().iter().find_map(|broker| broker.image()) else { return false };
-            let directory = format!("backup/{}/metadata/", image.instance_id);
+            let Some(directory) = backups(run) else { return false };
             store.with_objects(run.cluster.world.now(), |all| all.keys().any(|name| name.starts_with(&directory)))
         };
         self.seed.heal_store();
@@ -366,6 +372,11 @@ impl<'a> ClusterRun<'a> {
         self.seed.schemas.borrow_mut().lose_cluster();
         // The writes that are in flight take effect during the downtime.
         store.with_objects(self.cluster.world.now() + MAX_WAIT, |_| ());
+        if let Some((directory, tiering)) = backups(self).zip(self.seed.tiering.as_mut()) {
+            for name in tiering.inject_restore_quirks(self.cluster, &directory) {
+                *self.seed.outcome.tally.entry(name).or_default() += 1;
+            }
+        }
         self.seed.outcome.virtual_time += ms(self.seed.rng.between(1_000, 8_000));
     }
 

@@ -8,7 +8,7 @@ pub(crate) mod scenarios;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use engine_runtime::io::sim::store::{SimStore, StoreMode};
+use engine_runtime::io::sim::store::{Paging, SimStore, StoreMode};
 use engine_runtime::io::store::StoreErrorKind;
 use testkit::TestRng;
 
@@ -23,6 +23,8 @@ use crate::seed::Outcome;
 pub(super) struct Tiering {
     pub store: SimStore,
     rng: TestRng,
+    /// Chooses the behaviours that are awkward but correct.
+    quirks: TestRng,
 }
 
 /// Runs one seed with store faults. Odd seeds have transactions and groups.
@@ -41,7 +43,7 @@ pub(super) fn bytes_read(cluster: &Cluster) -> u64 {
 
 impl Tiering {
     pub(super) fn new(seed: u64) -> Tiering {
-        Tiering { store: SimStore::default(), rng: TestRng::new(seed, 48) }
+        Tiering { store: SimStore::default(), rng: TestRng::new(seed, 48), quirks: TestRng::new(seed, 4_801) }
     }
 
     /// Gives the store to the brokers' later runs, and makes `clients` create tiered topics.
@@ -67,8 +69,52 @@ impl Tiering {
         });
     }
 
+    /// Changes the pages of listings, the code of denials, and the archived objects. Returns the names of the
+    /// behaviours that the store now has.
+    pub(super) fn inject_quirks(&mut self, cluster: &Cluster) -> Vec<&'static str> {
+        let mut injected = Vec::new();
+        let paging = match self.quirks.below(12) {
+            0..3 => Paging { empty_pages: self.quirks.below(4), max_names: 3, ..Paging::default() },
+            3 => Paging { directory: "topics/", empty_pages: 100, delay: ms(200), ..Paging::default() },
+            4 => {
+                let directory = *self.quirks.pick(&["", "backup/"]);
+                Paging { directory, empty_pages: u64::MAX, ..Paging::default() }
+            }
+            _ => Paging::default(),
+        };
+        self.store.set_paging(paging);
+        if paging != Paging::default() {
+            injected.push("awkward listings");
+        }
+        let code = *self.quirks.pick(&["AccessDenied", "RequestTimeTooSkewed", "ExpiredToken"]);
+        self.store.set_denial_code(code);
+        let mut archived = Vec::new();
+        if self.quirks.one_in(6) {
+            archived = self.store.with_objects(cluster.world.now(), |all| all.keys().cloned().collect());
+            archived.retain(|_| self.quirks.one_in(3));
+            injected.push("archived objects");
+        }
+        tracing::info!(?paging, archived = archived.len(), "injecting fault: the store is awkward");
+        self.store.set_archived(archived);
+        injected
+    }
+
+    /// Leaves the store as a careless copy of the bucket would: the newest backup in `directory` may be an object of
+    /// zero bytes, and listings may have short and empty pages.
+    pub(super) fn inject_restore_quirks(&mut self, cluster: &Cluster, directory: &str) -> Vec<&'static str> {
+        if !self.quirks.one_in(3) {
+            return Vec::new();
+        }
+        let name = format!("{directory}{:020}-{:016x}", 1_u64 << 50, 0);
+        self.store.with_objects(cluster.world.now(), |all| all.insert(name, bytes::Bytes::new()));
+        self.store.set_paging(Paging { empty_pages: 2, max_names: 20, ..Paging::default() });
+        vec!["empty backups", "awkward listings"]
+    }
+
     pub(super) fn heal(&self) {
         self.store.set_mode(StoreMode::Healthy);
+        self.store.set_paging(Paging::default());
+        self.store.set_archived([]);
     }
 
     /// Checks that after one more sweep, a partition has exactly one manifest and the objects that it names. Call this

@@ -28,7 +28,7 @@ pub enum RemoteCommand {
         client: ClientArgs,
     },
     /// Check that every object exists and passes its checksum. This reads all remote records. Exits with status 3 if an
-    /// object is missing or corrupt
+    /// object is missing, corrupt or unreadable
     Verify {
         /// The topic to check [default: all tiered topics]
         topic: Option<String>,
@@ -84,8 +84,8 @@ pub enum RemoteCommand {
         #[command(flatten)]
         client: ClientArgs,
     },
-    /// Let the records of restored topics expire again. Shows the retention and the number of records that it deletes
-    /// at once, and asks
+    /// Let the records of restored topics expire again. Shows the retention and the number of records that it may
+    /// delete at once, and asks
     ResumeRetention {
         /// The topic whose retention to resume [default: all restored topics]
         topic: Option<String>,
@@ -264,7 +264,9 @@ impl Survey<'_> {
         self.client.print(&result, |_| match problems.len() {
             0 => format!("Verified {bytes} in {partitions}. No object is missing or corrupt."),
             ranges => {
-                format!("Verified {bytes} in {partitions}. Ranges with missing or corrupt objects: {ranges}.")
+                format!(
+                    "Verified {bytes} in {partitions}. Ranges with missing, corrupt or unreadable objects: {ranges}."
+                )
             }
         });
         Ok(problems.is_empty() && self.problems.is_empty())

@@ -140,9 +140,19 @@ impl Endpoints {
 }
 
 async fn list_markers(config: RemoteConfig) -> Result<Vec<String>, String> {
-    let listed = Backend::new(config)?.serve(StoreRequest::List { directory: OWNERS.into(), after: String::new() });
-    let listed = tokio::time::timeout(LIST_TIMEOUT, listed).await.map_err(|_| "the store does not respond")?;
-    listed.map(|response| response.names).map_err(|error| error.message)
+    let backend = Backend::new(config)?;
+    let read_pages = async {
+        let mut page = None;
+        loop {
+            let request = StoreRequest::List { directory: OWNERS.into(), after: String::new(), page };
+            let response = backend.clone().serve(request).await.map_err(|error| error.message)?;
+            if !response.names.is_empty() || response.next_page.is_none() {
+                return Ok(response.names);
+            }
+            page = response.next_page;
+        }
+    };
+    tokio::time::timeout(LIST_TIMEOUT, read_pages).await.map_err(|_| "the store does not respond")?
 }
 
 /// Returns the endpoints in the variables of the highest precedence. Empty variables count only if there are no others,

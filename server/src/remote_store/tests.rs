@@ -76,7 +76,7 @@ fn get() -> StoreRequest {
 }
 
 fn list(after: &str) -> StoreRequest {
-    StoreRequest::List { directory: "d".into(), after: after.into() }
+    StoreRequest::List { directory: "d".into(), after: after.into(), page: None }
 }
 
 /// Returns each kind of request for each service.
@@ -108,23 +108,51 @@ fn listing(service: Service, names: &[String]) -> (u16, String) {
 }
 
 #[test]
-fn a_listing_that_ignores_its_start_gives_a_full_page_after_it() {
-    let names = Vec::from_iter((0..MAX_LISTED_NAMES + 20).map(|number| format!("d/{number:04}")));
+fn an_empty_page_passes_its_token_on() {
     for service in SERVICES {
-        let response = listing(service, &names);
-        let found = ask(service, list(&names[9]), move |_| response.clone()).unwrap();
-        assert_eq!(found.names, names[10..10 + MAX_LISTED_NAMES]);
+        let respond = move |line: &str| match service {
+            _ if line.contains("=second") => listing(service, &["d".into(), "d/2".into()]),
+            Service::Azure => {
+                (200, "<EnumerationResults><Blobs/><NextMarker>second</NextMarker></EnumerationResults>".into())
+            }
+            _ => (
+                200,
+                "<ListBucketResult><NextContinuationToken>second</NextContinuationToken></ListBucketResult>".into(),
+            ),
+        };
+        let first = ask(service, list("d/1"), respond).unwrap();
+        assert!(first.names.is_empty());
+        let request = StoreRequest::List { directory: "d".into(), after: "d/1".into(), page: first.next_page };
+        let second = ask(service, request, respond).unwrap();
+        assert_eq!((second.names, second.next_page), (vec!["d/2".to_owned()], None), "{service:?}");
     }
 }
 
 #[test]
-fn a_wrong_listing_is_an_error() {
-    let cases = [(["d/2", "d/1"], "sorted"), (["d/1", "d/1"], "sorted"), (["d/1", "e/1"], "another directory")];
+fn an_empty_object_is_read_as_no_bytes() {
+    let headers = "etag: x\r\nlast-modified: Thu, 01 Jan 2026 00:00:00 GMT\r\n";
     for service in SERVICES {
-        for (names, words) in cases {
-            let error = ask(service, list(""), move |_| listing(service, &names.map(String::from))).unwrap_err();
-            assert!(error.kind == StoreErrorKind::Unavailable && error.message.contains(words), "{error:?}");
+        for response in [failure(416, "InvalidRange"), (200, String::new())] {
+            assert!(ask_with_headers(service, get(), headers, move |_| response.clone()).unwrap().bytes.is_empty());
         }
+        let ignored_range = ask_with_headers(service, get(), headers, |_| (200, "xx".to_owned()));
+        assert_eq!(ignored_range.unwrap_err().kind, StoreErrorKind::Unavailable);
+    }
+}
+
+#[test]
+fn a_denial_shows_its_code_and_nothing_else_of_the_response() {
+    let cases = [
+        (Service::S3, 400, "ExpiredToken"),
+        (Service::S3, 400, "KMS.DisabledException"),
+        (Service::Azure, 409, "BlobArchived"),
+        (Service::Azure, 403, "AuthorizationPermissionMismatch"),
+        (Service::Google, 403, "AccessDenied"),
+    ];
+    for (service, status, code) in cases {
+        let body = format!("<Error><Code>{code}</Code><Token-0>{SECRET}</Token-0></Error>");
+        let StoreError { kind, message } = ask(service, get(), move |_| (status, body.clone())).unwrap_err();
+        assert!(kind == StoreErrorKind::Denied && message.contains(code) && !message.contains(SECRET), "{message}");
     }
 }
 

@@ -1,8 +1,11 @@
 //! Tests tiered storage with a directory as the store, and the procedures of server/docs/tiered-storage.md.
 
+mod awkward;
+mod conformance;
 mod forged;
 mod lag;
 mod restore;
+mod s3_mock;
 
 use std::fs;
 use std::path::{Path, PathBuf};

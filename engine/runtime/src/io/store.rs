@@ -10,7 +10,7 @@ use wire::protocol::{ApiError, ErrorCode};
 
 use super::{Io, LocalFuture};
 
-/// The maximum number of names in one response to [`StoreRequest::List`].
+/// The number of names that a [`StoreRequest::List`] asks for.
 pub const MAX_LISTED_NAMES: usize = 1_000;
 
 /// An operation on the store. Names are relative to the store's prefix, with `/` as the separator.
@@ -23,19 +23,23 @@ pub enum StoreRequest {
         /// The object's contents.
         bytes: Bytes,
     },
-    /// Reads part of an object. The response is not verified, and may be short.
+    /// Reads part of an object. The response is not verified, and may be short. It is empty if the object ends before
+    /// the range.
     Get {
         /// The object's name.
         name: String,
         /// The byte positions to read.
         range: Range<u64>,
     },
-    /// Lists the first [`MAX_LISTED_NAMES`] objects below a directory, in the order of their names.
+    /// Reads one page of the listing of the objects below a directory, in the order of their names. A page may be short
+    /// or empty although more names follow. The response is not verified.
     List {
         /// The directory, without a trailing `/`.
         directory: String,
-        /// Only greater names are listed.
+        /// Only greater names are wanted. Some servers ignore this.
         after: String,
+        /// The [`StoreResponse::next_page`] of the previous page, or `None` for the first.
+        page: Option<String>,
     },
     /// Deletes an object. It is not an error if the object does not exist.
     Delete {
@@ -51,6 +55,8 @@ pub struct StoreResponse {
     pub bytes: Bytes,
     /// The names that a `List` has found.
     pub names: Vec<String>,
+    /// The store's token for the next page of a `List`, or `None` at the end of the listing.
+    pub next_page: Option<String>,
 }
 
 /// Why a [`StoreRequest`] failed.
@@ -60,7 +66,7 @@ pub enum StoreErrorKind {
     NotFound,
     /// The object does not match its checksum.
     Corrupt,
-    /// The store rejected the credentials, or does not allow them this request.
+    /// The store refuses the request until an operator acts, for example on the credentials or on an archived object.
     Denied,
     /// The store is unreachable, overloaded or too slow.
     Unavailable,
@@ -93,6 +99,21 @@ impl StoreError {
     /// Creates an error.
     pub fn new(kind: StoreErrorKind, message: impl Into<String>) -> StoreError {
         StoreError { kind, message: message.into() }
+    }
+
+    /// Describes a request that the store has refused with the error code `code`, and any remedy that the code implies.
+    pub fn denied(code: Option<&str>) -> StoreError {
+        let message = match code {
+            Some(code @ "RequestTimeTooSkewed") => {
+                format!("the store denies access ({code}), because its clock and this node's differ; correct the clock")
+            }
+            Some(code @ ("InvalidObjectState" | "BlobArchived" | "BlobBeingRehydrated")) => {
+                format!("the object is archived ({code}); move it to a storage class that can be read directly")
+            }
+            Some(code) => format!("the store denies access ({code})"),
+            None => "the store denies access with these credentials".to_owned(),
+        };
+        StoreError::new(StoreErrorKind::Denied, message)
     }
 }
 

@@ -23,6 +23,10 @@ use super::validation::{Checked, TOO_LARGE, corrupt};
 
 /// The deadline of a request, to which a second is added for each 256 KiB.
 const TIMEOUT: Duration = Duration::from_secs(15);
+/// The most pages that [`StoreClient::list`] reads for [`MAX_LISTED_NAMES`] names. They fit ten million delete markers.
+const MAX_LIST_PAGES: usize = 10_000;
+/// The time after which [`StoreClient::list`] asks for no further page.
+const MAX_LIST_TIME: Duration = Duration::from_hours(1);
 /// The time that [`StoreClient::delete_all`] may spend on deletions that fail.
 const MAX_FAILED_DELETION_TIME: Duration = Duration::from_secs(1);
 /// The maximum size of an object that is parsed, however much memory the node has.
@@ -266,16 +270,63 @@ impl StoreClient {
         }
     }
 
-    /// Returns the next names below `directory` that are greater than `after`, and whether more may follow.
+    /// Returns the next [`MAX_LISTED_NAMES`] names below `directory` that are greater than `after`, and whether more
+    /// may follow.
+    ///
+    /// A store can need any number of pages for that. Each is a request with its own deadline and its own turn, because
+    /// a retry begins at the first page again. A wrong order is an error, because the next call would leave out names.
     pub async fn list(&self, directory: &str, after: &str) -> Result<(Vec<String>, bool), StoreError> {
-        let _in_flight = self.wait_for_turn(&self.lanes[2], 0).await;
-        let names =
-            self.run(StoreRequest::List { directory: directory.to_owned(), after: after.to_owned() }, 0).await?.names;
-        let has_more = names.len() >= MAX_LISTED_NAMES;
-        if has_more && names.last().is_some_and(|last| last.as_str() <= after) {
-            return Err(self.invalid(&format!("{directory}/"), "its listing does not advance"));
+        let deadline = self.io.now() + MAX_LIST_TIME;
+        let prefix = format!("{directory}/");
+        let mut names = Vec::new();
+        let mut previous = String::new();
+        let mut page = None;
+        for _ in (0..MAX_LIST_PAGES).take_while(|_| self.io.now() < deadline) {
+            let _in_flight = self.wait_for_turn(&self.lanes[2], 0).await;
+            let request = StoreRequest::List { directory: directory.into(), after: after.into(), page: page.clone() };
+            let response = self.run(request, 0).await?;
+            for name in response.names {
+                if !name.starts_with(&prefix) {
+                    let problem = format!("the store lists {name:.200} from another directory; check the server");
+                    return Err(self.unlistable(directory, &problem));
+                }
+                if name <= previous {
+                    let problem = format!(
+                        "the store lists {name:.200} after {previous:.200}; use a store with sorted listings, which \
+                         excludes S3 directory buckets and Azure accounts with a hierarchical namespace"
+                    );
+                    return Err(self.unlistable(directory, &problem));
+                }
+                previous.clone_from(&name);
+                if name.as_str() > after {
+                    names.push(name);
+                }
+                if names.len() == MAX_LISTED_NAMES {
+                    return Ok((names, true));
+                }
+            }
+            if response.next_page.is_none() {
+                return Ok((names, false));
+            }
+            if response.next_page == page {
+                return Err(self.unlistable(directory, "the store repeats one page of the listing; check the server"));
+            }
+            page = response.next_page;
         }
-        Ok((names, has_more))
+        Err(self.endless_listing(directory))
+    }
+
+    /// Returns the error for a listing of `directory` that has been given up.
+    pub(super) fn endless_listing(&self, directory: &str) -> StoreError {
+        let problem = "the listing does not end; if the bucket has versioning, add a lifecycle rule that expires old \
+                       versions and delete markers";
+        self.unlistable(directory, problem)
+    }
+
+    fn unlistable(&self, directory: &str, problem: &str) -> StoreError {
+        let error = StoreError::new(StoreErrorKind::Unavailable, format!("cannot list {directory}/: {problem}"));
+        (self.report)(&error);
+        self.count(error)
     }
 
     /// Deletes the object `name`.

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use std::time::Duration;
 
 use engine_runtime::io::LocalFuture;
 use engine_runtime::io::store::StoreError;
@@ -19,6 +20,8 @@ use crate::log::PartitionId;
 const MAX_KEPT_NAMES: usize = 4_000;
 /// The number of manifests that a [`Listing`] knows. A partition has more than one only after failures.
 const MAX_MANIFESTS: usize = 64;
+/// The time after which [`Listing::load`] gives up, because a faulty store could invent names for ever.
+const MAX_LOAD_TIME: Duration = Duration::from_hours(6);
 /// A remote tier begins empty at a multiple of this sequence number, so the names show which round was its first.
 pub(super) const EMPTY_SEQUENCE_STEP: u64 = 1 << 32;
 
@@ -60,8 +63,13 @@ impl Listing {
                 manifests: BTreeSet::new(),
             };
             let mut after = Some(String::new());
+            let directory = names::partition_directory(id);
+            let deadline = client.io().now() + MAX_LOAD_TIME;
             while let Some(last) = after {
-                let (listed, has_more) = client.list(&names::partition_directory(id), &last).await?;
+                if client.io().now() >= deadline {
+                    return Err(client.endless_listing(&directory));
+                }
+                let (listed, has_more) = client.list(&directory, &last).await?;
                 after = listed.last().filter(|_| has_more).cloned();
                 listed.iter().for_each(|name| listing.note(name, wanted));
                 listing.is_complete = listing.first_names.len() < MAX_KEPT_NAMES;
@@ -105,9 +113,7 @@ impl Listing {
         if self.is_complete {
             return Ok(Vec::new());
         }
-        let (mut listed, _) = client.list(&names::partition_directory(self.id), last).await?;
-        listed.retain(|name| name.as_str() > last);
-        Ok(listed)
+        Ok(client.list(&names::partition_directory(self.id), last).await?.0)
     }
 }
 

@@ -1,8 +1,10 @@
 //! Checks that the objects of a partition exist and pass their checksums, a few at a time.
 
+use std::ops::Range;
+
 use engine_metadata::metadata::remote::RemotePointer;
 use engine_runtime::io::LocalFuture;
-use engine_runtime::io::store::StoreError;
+use engine_runtime::io::store::{StoreError, StoreErrorKind};
 use serde::{Deserialize, Serialize};
 
 use super::catalog::Catalog;
@@ -22,8 +24,31 @@ pub struct Verified {
     pub next_offset: Option<i64>,
     /// The size of the records that were checked.
     pub bytes: u64,
-    /// A description of each missing or corrupt object.
+    /// A description of each object that is missing or corrupt, or that the store refuses to return.
     pub problems: Vec<String>,
+}
+
+/// The offsets that cannot be read, each range with the reason.
+#[derive(Default)]
+struct Problems(Vec<(Range<i64>, String)>);
+
+impl Problems {
+    /// Notes that `error` affects `offsets`. Fails if `error` is about the store, and not about one object. A denial
+    /// may be either, so the caller of [`verify`] checks the store before it reports a problem.
+    fn note(&mut self, offsets: Range<i64>, error: StoreError) -> Result<(), StoreError> {
+        if !error.kind.is_object_lost() && error.kind != StoreErrorKind::Denied {
+            return Err(error);
+        }
+        match self.0.last_mut() {
+            Some((last, reason)) if last.end == offsets.start && *reason == error.message => last.end = offsets.end,
+            _ => self.0.push((offsets, error.message)),
+        }
+        Ok(())
+    }
+
+    fn describe(&self) -> Vec<String> {
+        self.0.iter().map(|(range, reason)| format!("offsets {} to {}: {reason}", range.start, range.end - 1)).collect()
+    }
 }
 
 /// Verifies the records from `offset` to the end of their object at most. `catalog` must be new, so that it reads the
@@ -43,22 +68,15 @@ pub fn verify<'a>(
         if offset >= pointer.end {
             return Ok(verified);
         }
-        let mut problems = Vec::new();
-        let mut note = |from: i64, to: i64, error: StoreError| match error.kind.is_object_lost() {
-            true => {
-                problems.push(format!("offsets {from} to {}: {error}", to - 1));
-                Ok(())
-            }
-            false => Err(error),
-        };
+        let mut problems = Problems::default();
         let end = 'checked: {
             let object = match catalog.object_at(id, pointer, offset).await {
                 Ok(object) => object,
-                Err(error) => break 'checked note(offset, pointer.end, error).map(|()| pointer.end)?,
+                Err(error) => break 'checked problems.note(offset..pointer.end, error).map(|()| pointer.end)?,
             };
             let index = match catalog.index(id, &object).await {
                 Ok(index) => index,
-                Err(error) => break 'checked note(offset, object.to, error).map(|()| object.to)?,
+                Err(error) => break 'checked problems.note(offset..object.to, error).map(|()| object.to)?,
             };
             let mut rest = index.ranges_from(offset);
             while let Some(first) = rest.first().filter(|_| verified.bytes < MAX_STEP_BYTES) {
@@ -68,7 +86,15 @@ pub fn verify<'a>(
                 let name = names::part(id, &object.stem, first.part);
                 let checked = match client.get_batches(&name, &rest[..count.count()]).await {
                     Ok(intact) => intact.len(),
-                    Err(error) => note(first.from, first.to, error).map(|()| 1)?,
+                    Err(error) => {
+                        // Any other error is the same for the rest of the part.
+                        let failed = match error.kind {
+                            StoreErrorKind::Corrupt => 1,
+                            _ => rest.iter().take_while(|it| it.part == first.part).count(),
+                        };
+                        problems.note(first.from..rest[failed - 1].to, error)?;
+                        failed
+                    }
                 };
                 verified.bytes += rest[..checked].iter().map(|range| u64::from(range.length)).sum::<u64>();
                 rest = &rest[checked..];
@@ -77,10 +103,14 @@ pub fn verify<'a>(
                 break 'checked next.from;
             }
             if let Err(error) = catalog.state(id, &object, pointer.end_epoch).await {
-                note(object.from, object.to, error)?;
+                problems.note(object.from..object.to, error)?;
             }
             object.to
         };
-        Ok(Verified { next_offset: Some(end).filter(|end| *end < pointer.end), problems, ..verified })
+        Ok(Verified {
+            next_offset: Some(end).filter(|end| *end < pointer.end),
+            problems: problems.describe(),
+            ..verified
+        })
     })
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use engine_runtime::io::sim::store::StoreMethod;
+use engine_runtime::io::sim::store::{Paging, StoreMethod};
 use engine_runtime::stats::RemoteTask;
 use wire::protocol::messages::delete_topics::DeleteTopicsRequest;
 use wire::record::BatchBuilder;
@@ -27,7 +27,7 @@ impl Tiered {
 
     fn heal(&self) {
         self.store.set_refusal(None);
-        self.await_that(70, "no failure", || !self.reports("simulated failure") && self.stalled() == 0);
+        self.await_that(70, "no failure", || !self.reports("AccessDenied") && self.stalled() == 0);
     }
 }
 
@@ -55,10 +55,36 @@ fn uploads_continue_without_deletions_and_without_listings() {
         tiered.add_object("t", 0);
         tiered.refuse(method, "");
         (1..5).for_each(|offset| tiered.add_object("t", offset));
-        assert!(tiered.reports("simulated failure"), "{method:?}");
+        assert!(tiered.reports("AccessDenied"), "{method:?}");
         tiered.heal();
         assert_eq!(tiered.broker.objects("manifest").len(), 1);
     }
+}
+
+#[test]
+fn uploads_begin_after_a_listing_that_takes_longer_than_one_request_may() {
+    let tiered = Tiered::new();
+    let delay = Duration::from_millis(200);
+    tiered.store.set_paging(Paging { directory: "topics/", empty_pages: 100, delay, ..Paging::default() });
+    tiered.create("t", 1, EVICTED);
+    tiered.produce("t", 0, &[1], 10);
+    tiered.broker.run_for(secs(20));
+    tiered.await_eviction("t", 1);
+}
+
+#[test]
+#[ignore = "long"]
+fn a_listing_that_never_ends_is_a_stall_and_does_not_delay_other_topics() {
+    let tiered = Tiered::new();
+    tiered.create("t", 1, EVICTED);
+    tiered.add_object("t", 0);
+    tiered.store.set_paging(Paging { directory: "topics/", empty_pages: u64::MAX, ..Paging::default() });
+    tiered.create("endless", 1, EVICTED);
+    tiered.produce("endless", 0, &[1], 10);
+    tiered.add_object("t", 1);
+    tiered.await_that(200, "a report", || tiered.reports("the listing does not end"));
+    tiered.store.set_paging(Paging::default());
+    tiered.await_eviction("endless", 1);
 }
 
 #[test]

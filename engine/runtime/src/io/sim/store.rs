@@ -1,6 +1,6 @@
 //! A simulated object store, with the faults of real ones.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -39,6 +39,46 @@ pub struct Refusal {
     pub name: String,
 }
 
+/// How a [`SimStore`] divides a listing into pages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Paging {
+    /// The text that the name of an affected directory contains.
+    pub directory: &'static str,
+    /// The pages without a name with which a listing begins, as delete markers cause in a versioned bucket.
+    pub empty_pages: u64,
+    /// The most names in a page.
+    pub max_names: usize,
+    /// The additional time that each page takes.
+    pub delay: Duration,
+}
+
+impl Default for Paging {
+    fn default() -> Paging {
+        Paging { directory: "", empty_pages: 0, max_names: MAX_LISTED_NAMES, delay: Duration::ZERO }
+    }
+}
+
+impl Paging {
+    /// Returns the paging that applies to `directory`.
+    pub fn of(self, directory: &str) -> Paging {
+        if directory.contains(self.directory) { self } else { Paging::default() }
+    }
+
+    /// Returns the page `page` of the sorted `names` that are greater than `after`. A token has the number of earlier
+    /// pages and the last name in them.
+    pub fn page<'a>(self, names: impl Iterator<Item = &'a String>, after: &str, page: Option<&str>) -> StoreResponse {
+        let (number, after) = page.and_then(|token| token.split_once(':')).unwrap_or(("0", after));
+        let number: u64 = number.parse().expect("a token is one that the store has issued");
+        let token = |last: &str| Some(format!("{}:{last}", number + 1));
+        if number < self.empty_pages {
+            return StoreResponse { next_page: token(after), ..StoreResponse::default() };
+        }
+        let names: Vec<String> = names.filter(|name| name.as_str() > after).take(self.max_names).cloned().collect();
+        let next_page = names.get(self.max_names - 1).and_then(|last| token(last));
+        StoreResponse { names, next_page, ..StoreResponse::default() }
+    }
+}
+
 /// The kinds of [`StoreRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum StoreMethod {
@@ -73,6 +113,11 @@ struct State {
     in_flight: Vec<(Instant, String, Option<Bytes>)>,
     mode: StoreMode,
     refusal: Option<Refusal>,
+    /// The error code of a denial, if it is not `AccessDenied`.
+    denial_code: Option<&'static str>,
+    /// The objects that can be listed and deleted, but not read.
+    archived: BTreeSet<String>,
+    paging: Paging,
 }
 
 impl State {
@@ -116,6 +161,21 @@ impl SimStore {
         self.state().refusal = refusal;
     }
 
+    /// Sets the error code with which the store denies requests, such as `RequestTimeTooSkewed`.
+    pub fn set_denial_code(&self, code: &'static str) {
+        self.state().denial_code = Some(code);
+    }
+
+    /// Puts the objects `names` into an archive storage class, and takes all others out of it.
+    pub fn set_archived(&self, names: impl IntoIterator<Item = String>) {
+        self.state().archived = names.into_iter().collect();
+    }
+
+    /// Changes how listings are divided into pages, including those that have begun.
+    pub fn set_paging(&self, paging: Paging) {
+        self.state().paging = paging;
+    }
+
     /// Lets `action` inspect or change the objects, after the writes that are due at `now`.
     pub fn with_objects<T>(&self, now: Instant, action: impl FnOnce(&mut BTreeMap<String, Bytes>) -> T) -> T {
         action(self.state().visible(now))
@@ -126,9 +186,18 @@ impl SimStore {
         let is_refused = self.state().refusal.as_ref().is_some_and(|refusal| refusal.matches(&request));
         let mode = if is_refused { StoreMode::Failing(StoreErrorKind::Denied) } else { self.state().mode };
         let is_faulty = matches!(mode, StoreMode::Flaky(one_in) if below(one_in) == 0);
+        let paging = match &request {
+            StoreRequest::List { directory, .. } => self.state().paging.of(directory),
+            _ => Paging::default(),
+        };
         let latency = Duration::from_micros(1_000 + below(20_000))
+            + paging.delay
             + if let StoreMode::Slow(delay) = mode { delay } else { Duration::ZERO };
-        let failure = |kind| Err(StoreError::new(kind, "simulated failure"));
+        let denial_code = self.state().denial_code.unwrap_or("AccessDenied");
+        let failure = |kind| match kind {
+            StoreErrorKind::Denied => Err(StoreError::denied(Some(denial_code))),
+            _ => Err(StoreError::new(kind, "simulated failure")),
+        };
         let write = match (&request, mode) {
             (_, StoreMode::Hung) => return std::future::pending().await,
             (_, StoreMode::Failing(kind)) => {
@@ -149,10 +218,14 @@ impl SimStore {
             return failure(if below(4) == 0 { StoreErrorKind::Denied } else { StoreErrorKind::Unavailable });
         }
         let (mut state, mut response) = (self.state(), StoreResponse::default());
+        let is_archived = matches!(&request, StoreRequest::Get { name, .. } if state.archived.contains(name));
         let objects = state.visible(io.now());
         match request {
             StoreRequest::Get { name, range } => {
                 let Some(object) = objects.get(&name) else { return failure(StoreErrorKind::NotFound) };
+                if is_archived {
+                    return Err(StoreError::denied(Some("InvalidObjectState")));
+                }
                 let end = object.len().min(range.end as usize);
                 response.bytes = object.slice(end.min(range.start as usize)..end);
                 if is_faulty && !response.bytes.is_empty() {
@@ -162,11 +235,11 @@ impl SimStore {
                     response.bytes = damaged.into();
                 }
             }
-            StoreRequest::List { directory, after } => {
+            StoreRequest::List { directory, after, page } => {
                 let prefix = directory + "/";
                 let names = objects.range(prefix.clone()..).map(|(name, _)| name);
                 let names = names.take_while(|name| name.starts_with(&prefix)).filter(|name| **name > after);
-                response.names = names.filter(|_| !is_faulty || below(4) > 0).take(MAX_LISTED_NAMES).cloned().collect();
+                response = paging.page(names.filter(|_| !is_faulty || below(4) > 0), &after, page.as_deref());
             }
             StoreRequest::Put { .. } | StoreRequest::Delete { .. } => {}
         }

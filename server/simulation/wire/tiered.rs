@@ -3,6 +3,7 @@
 mod lookups;
 pub(crate) mod reads;
 mod refusals;
+mod rollbacks;
 
 use std::time::Duration;
 

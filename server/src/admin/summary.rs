@@ -182,6 +182,14 @@ impl AdminClient {
         Ok(all)
     }
 
+    /// Returns the partitions whose remote tier is frozen.
+    pub(super) fn frozen_partitions(&self) -> AdminResult<Vec<TopicPartition>> {
+        let frozen: BTreeMap<String, Vec<i32>> = self.summary_if_known(Target::Any, &SummaryRequest::Frozen)?;
+        let ids =
+            frozen.iter().flat_map(|(topic, indexes)| indexes.iter().map(move |it| TopicPartition::new(topic, *it)));
+        Ok(ids.collect())
+    }
+
     /// Sends `request` to `target`. Returns an empty response if the broker does not know the request.
     fn summary_if_known<T: DeserializeOwned + Default>(
         &self,

@@ -272,6 +272,7 @@ mod tests {
             Command::AbortProducer(id(), 9),
             Command::FindHanging(name()),
             Command::RemoteStatus,
+            Command::AdoptAll,
             Command::MirrorStatus(name()),
             Command::ResumeMirror(name()),
             Command::Promote(name(), None),

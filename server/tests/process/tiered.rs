@@ -3,13 +3,13 @@
 mod awkward;
 mod conformance;
 mod forged;
+mod frozen;
 mod lag;
 mod restore;
 mod s3_mock;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 use engine_metadata::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
 use serde_json::Value;
@@ -55,7 +55,10 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 impl Tiered {
     /// Starts a single node or a cluster of three, with a tiered topic that keeps no uploaded segment on disk.
     fn new(name: u8, nodes: u8) -> Tiered {
-        let cluster = Cluster::new(name, if nodes == 1 { &[] } else { &[0, 1, 2] });
+        Tiered::of(Cluster::new(name, if nodes == 1 { &[] } else { &[0, 1, 2] }), nodes)
+    }
+
+    fn of(cluster: Cluster, nodes: u8) -> Tiered {
         let mut tiered = Tiered { store: cluster.folders[3].path("store"), cluster, nodes };
         fs::create_dir(&tiered.store).expect("the folder is writable");
         tiered.start();
@@ -393,61 +396,6 @@ fn status_reports_uploads_and_backups_that_the_store_refuses() {
     });
     tiered.commit(1);
     await_status(3, "the backups are out of date");
-}
-
-/// Every node returns with an older copy of its disk, so the store has commits that the metadata does not know.
-fn adopt_after_a_rollback(name: u8, nodes: u8) {
-    let mut tiered = Tiered::new(name, nodes);
-    let copy = |tiered: &Tiered, number: u8| tiered.cluster.folders[number as usize].path("copy");
-    tiered.produce(0..4);
-    tiered.await_eviction(3);
-    (0..nodes).for_each(|number| tiered.cluster.kill(number));
-    for number in 0..nodes {
-        let status = Command::new("cp")
-            .arg("-a")
-            .arg(tiered.cluster.folders[number as usize].data())
-            .arg(copy(&tiered, number))
-            .status();
-        assert!(status.is_ok_and(|status| status.success()));
-    }
-    tiered.start();
-    for end in [6, 9, 12] {
-        tiered.produce(end - 2..end + 1);
-        tiered.await_eviction(end);
-    }
-    (0..nodes).for_each(|number| tiered.cluster.lose_disk(number));
-    for number in 0..nodes {
-        fs::rename(copy(&tiered, number), tiered.cluster.folders[number as usize].data()).expect("the copy exists");
-    }
-    tiered.start();
-    let objects = tiered.objects(".log.");
-    tiered.await_partition("the freeze", |it| it["is_frozen"] == true);
-    // A log that reaches beyond the store's may have its leader epochs, although the records differ.
-    tiered.produce(4..if nodes == 1 { 14 } else { 8 });
-    assert_eq!(tiered.objects(".log."), objects);
-    let (status, output) = tiered.remote(&["adopt", "--all"]);
-    let is_replaced = output.contains("offsets 3 to 11 are REPLACED");
-    assert!(
-        status == 1 && output.contains("offsets 0 to 11") && (is_replaced || output.contains("DISCARDED")),
-        "{output}"
-    );
-    let (status, output) = tiered.remote(&["adopt", "--all", "--yes"]);
-    assert_eq!(status, 0, "{output}");
-    tiered.produce(if is_replaced { 14 } else { 12 }..16);
-    tiered.await_eviction(15);
-    tiered.assert_records(16);
-}
-
-#[test]
-#[ignore = "long"]
-fn a_single_node_freezes_and_adopts_after_a_rollback() {
-    adopt_after_a_rollback(64, 1);
-}
-
-#[test]
-#[ignore = "long"]
-fn a_cluster_freezes_and_adopts_after_a_rollback() {
-    adopt_after_a_rollback(65, 3);
 }
 
 #[test]

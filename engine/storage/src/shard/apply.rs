@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine_metadata::metadata::configs::effective::TopicConfigResolver;
-use engine_metadata::metadata::configs::topic_configs::TopicConfig;
+use engine_metadata::metadata::configs::topic_configs::{TopicConfig, is_tiered};
 use engine_metadata::metadata::image::Topic;
 use engine_metadata::metadata::partitions::NO_EPOCH;
 use engine_metadata::metadata::{MetadataDelta, MetadataImage};
@@ -105,6 +105,11 @@ impl Shard {
             let id = PartitionId { topic_id, partition };
             self.apply_pointer(&image, id);
             self.check_single_node_tier(&image, id);
+        }
+        // A single node cannot tell that its disk is an old copy. A cluster is told by `force-standalone`.
+        if self.replication.is_none() && self.remote.client.has_store() {
+            let has_tier = |id: &PartitionId| image.topics.get(&id.topic_id).is_some_and(|it| is_tiered(&it.configs));
+            self.remote.await_checks(self.context.partitions.borrow().keys().copied().filter(has_tier).collect());
         }
     }
 

@@ -554,16 +554,17 @@ impl Partition {
     ///
     /// # Errors
     /// - `KAFKA_STORAGE_ERROR` if the log is unwritable, is on a full disk, or refuses writes because it may have lost
-    ///   data.
+    ///   data or its remote tier is frozen.
     /// - `NOT_LEADER_OR_FOLLOWER` if this replica cannot be sure that it is the leader, or the log is being truncated.
     pub(crate) fn batch_rules(&self) -> Result<BatchRules, ErrorCode> {
         if !self.is_active_leader() {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
-        if self.log.borrow().is_suspended() || self.log.borrow().is_broken() || self.data_dir.is_full() {
+        let log = self.log.borrow();
+        if log.is_suspended() || log.is_broken() || self.data_dir.is_full() || log.tiers().may_lose_appends() {
             return Err(ErrorCode::KafkaStorageError);
         }
-        if self.log.borrow().activities.is_truncating() {
+        if log.activities.is_truncating() {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
         Ok(BatchRules { topic: self.rules.clone(), name: PartitionName::Formatted(self.name.clone()) })

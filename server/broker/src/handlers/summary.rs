@@ -94,7 +94,8 @@ impl Summarizer<'_> {
             | R::AddingReplicas(_)
             | R::LaggingGroups { .. }
             | R::Durability(_)
-            | R::Marks(_) => {}
+            | R::Marks(_)
+            | R::Frozen => {}
             R::LagHistory(group) => self.authorize(Resource::Group(group))?,
             R::TopicGroups { topic, .. } => self.authorize(Resource::Topic(topic))?,
             R::TopicUsage(_)
@@ -142,6 +143,10 @@ impl Summarizer<'_> {
             R::Marks(partitions) => {
                 let _permit = response_permit(broker).await;
                 json(&self.marks(&partitions).await)
+            }
+            R::Frozen => {
+                let _permit = response_permit(broker).await;
+                json(&self.frozen().await)
             }
         })
     }
@@ -360,6 +365,20 @@ impl Summarizer<'_> {
             sizes.insert(partition, image.remote.pointer(topic.id, partition).bytes);
         }
         sizes
+    }
+
+    async fn frozen(&self) -> BTreeMap<String, Vec<i32>> {
+        let image = self.broker.image();
+        let mut frozen = BTreeMap::<String, Vec<i32>>::new();
+        for ((topic_id, partition), pointer) in image.remote.pointers.iter() {
+            self.yield_budget.spend(1).await;
+            if pointer.is_frozen
+                && let Some(topic) = image.topics.get(topic_id).filter(|topic| self.sees_topic(&topic.name))
+            {
+                frozen.entry(topic.name.clone()).or_default().push(*partition);
+            }
+        }
+        frozen
     }
 
     /// Returns the groups of `topic` with their lag in it, or else the groups that are or may be behind in any topic.

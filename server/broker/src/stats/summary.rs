@@ -66,6 +66,8 @@ pub enum SummaryRequest {
     Durability(Vec<String>),
     /// The [`Marks`] of each of these partitions, in their order. Releases up to 0.2.0 reject this request.
     Marks(Vec<(String, i32)>),
+    /// The indexes of the partitions whose remote tier is frozen, by topic. Releases up to 0.3.0 reject this request.
+    Frozen,
 }
 
 /// When a topic acknowledges records.
@@ -561,6 +563,7 @@ mod tests {
             .with::<NodeConditions>("the response to conditions")
             .with::<BTreeMap<String, Durability>>("the response to durability")
             .with::<Vec<Marks>>("the response to marks")
+            .with::<BTreeMap<String, Vec<i32>>>("the response to frozen")
             .check("api-summary");
     }
 }

@@ -1,6 +1,5 @@
 //! A consumer gets its evicted records however seldom it fetches (TS19).
 
-use engine::node::remote_admin::{ManifestChoice, RemoteAdmin, RemoteRequest};
 use engine_runtime::io::Instant;
 use engine_runtime::io::sim::store::{StoreMethod, StoreMode};
 use wire::protocol::ErrorCode;
@@ -198,32 +197,4 @@ pub(crate) fn one_miss_after_an_outage_is_no_lost_object() {
     let tiered = after_long_outage();
     tiered.store.with_objects(Instant::default(), |all| all.retain(|name, _| !name.contains(".log.")));
     assert_eq!(tiered.fetch(both()).0[1], Fetched { error: 0, end: None }, "one miss counts as a loss");
-}
-
-/// TS25: the rolled-back log has the store's leader epoch, but one batch in place of the store's two.
-#[test]
-fn adopted_records_replace_the_local_ones_at_once() {
-    let tiered = Tiered::new();
-    let id = tiered.create("t", 1, EVICTED);
-    tiered.produce("t", 0, &[1], 10);
-    tiered.await_eviction("t", 1);
-    tiered.broker.roll_back_after(|| {
-        for end in [3, 5] {
-            tiered.produce("t", 0, &[2; 2], 10);
-            tiered.await_eviction("t", end);
-        }
-    });
-    tiered.await_that(10, "the freeze", || tiered.broker.remote_status()["partitions"][0]["is_frozen"] == true);
-    tiered.configure("t", "local.retention.ms", "-2");
-    tiered.produce("t", 0, &[3; 6], 10);
-    tiered.broker.on_core(async move |core| {
-        let sequence = core.image().remote.pointer(id, 0).sequence;
-        let adopt = RemoteRequest::Adopt("t".into(), 0, ManifestChoice::Newest, sequence);
-        RemoteAdmin::new(&core).serve(adopt).await.expect("the manifest is adopted");
-    });
-    let ends = || [1, 3, 5].map(|offset| tiered.fetch(fetch_request(&[("t", 0, offset)])).0[0].end);
-    assert_eq!(ends(), [3, 5, 7].map(Some));
-    tiered.configure("t", "local.retention.ms", "500");
-    tiered.await_eviction("t", 7);
-    assert_eq!(ends(), [3, 5, 7].map(Some));
 }

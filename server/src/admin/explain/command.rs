@@ -68,6 +68,7 @@ pub(crate) enum Command {
     AbortProducer(TopicPartition, i64),
     FindHanging(String),
     RemoteStatus,
+    AdoptAll,
     MirrorStatus(String),
     ResumeMirror(String),
     /// Promotes one topic of a mirror, or all.
@@ -164,6 +165,7 @@ impl Command {
             Command::AbortTransaction(id) => parts!("txn abort", id),
             Command::AbortProducer(id, producer) => parts!("txn abort"; "--partition" = id, "--producer-id" = producer),
             Command::RemoteStatus => parts!("remote status"),
+            Command::AdoptAll => parts!("remote adopt"; "--all" = ""),
             Command::FindHanging(topic) => parts!("txn list"; "--hanging" = "", "--topic" = topic),
             Command::MirrorStatus(mirror) => parts!("mirror status", mirror),
             Command::ResumeMirror(mirror) => parts!("mirror alter", mirror; "--resume" = ""),

@@ -168,6 +168,8 @@ pub(in crate::admin) struct PartitionFacts {
     pub logs: BTreeMap<i32, LogFacts>,
     /// Read only below the minimum ISR size.
     pub latest_offset: Option<LatestOffset>,
+    /// True if the remote tier waits for an adoption.
+    pub is_frozen: bool,
     pub transactions: Vec<OpenTransaction>,
 }
 

@@ -46,6 +46,7 @@ pub(crate) enum Cause {
     NoLeader,
     LeaderDown,
     LeaderCannotWrite,
+    PartitionFrozen,
     BelowMinIsr,
     IsrCannotShrink,
     HangingTransaction,

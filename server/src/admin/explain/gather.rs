@@ -381,6 +381,9 @@ impl<'c> Survey<'c> {
         let brokers = self.reachable_brokers();
         self.read_electable();
         self.read_marks();
+        for id in self.note("The frozen partitions", self.admin.frozen_partitions()).into_iter().flatten() {
+            self.facts.partitions.entry(id).and_modify(|state| state.is_frozen = true);
+        }
         self.read_logs(brokers.iter().copied(), topic);
         self.read_throttles(&configs);
         let responses = in_parallel(brokers, |id| self.client_for(*id).node_stats(*id, NodeStatsRequest::default()));

@@ -52,7 +52,8 @@ fn start_with_disks(ids: &[i32]) -> String {
 
 impl<'f> Partition<'f> {
     pub(super) fn diagnose(self) -> impl Iterator<Item = Finding> {
-        let findings = [self.availability(), self.reassignment(), self.too_few_replicas(), self.leadership()];
+        let findings =
+            [self.availability(), self.frozen(), self.reassignment(), self.too_few_replicas(), self.leadership()];
         findings.into_iter().flatten().chain(self.transactions())
     }
 
@@ -120,6 +121,18 @@ impl<'f> Partition<'f> {
             _ => None,
         };
         Some(self.with_remedy(finding.of(id, &missing).details(self.reasons(&missing)).details(risk), &missing))
+    }
+
+    fn frozen(self) -> Option<Finding> {
+        self.state.is_frozen.then(|| {
+            Finding::new(Cause::PartitionFrozen, format!("{} refuses writes: its remote tier is frozen.", self.id))
+                .of(self.id, &[])
+                .detail(
+                    "The remote store may have records that the metadata does not know, as after force-standalone or a \
+                     restore. New records could get the same offsets.",
+                )
+                .step("continue with the records in the store", Command::AdoptAll)
+        })
     }
 
     /// Returns the sentences on the records that consumers cannot read below the minimum ISR size.

@@ -4,6 +4,8 @@
 //! Clients see the [earliest offset](Log::earliest_offset), which is lower while the remote tier has the records in
 //! between. Evicting a segment thus only advances the local start. See `engine/docs/tiered-storage.md` for the rules.
 
+use engine_metadata::metadata::partitions::NO_EPOCH;
+
 use super::Log;
 use crate::log::producers::state::ActiveProducer;
 
@@ -16,7 +18,7 @@ pub(crate) struct RemoteRange {
     pub end: i64,
     /// The leader epoch of the record at `end - 1`.
     pub end_epoch: i32,
-    /// True if nothing may be evicted (TS25).
+    /// True if nothing may be produced or evicted (TS25).
     pub is_frozen: bool,
     /// The local records below this offset are not served, because the store may have others (TS25).
     pub replaced_end: i64,
@@ -138,6 +140,13 @@ impl Tiers<'_> {
     /// epoch of the last unclean election.
     pub(crate) fn remote_conflict(self, unclean_epoch: i32) -> Option<RemoteConflict> {
         self.conflict_with(self.log.remote(), unclean_epoch)
+    }
+
+    /// Returns true if an adoption may discard a record that is appended now (TS25). A shard gives a log the adopted
+    /// pointer before it ends the leadership, so a conflict counts too.
+    #[inline]
+    pub(crate) fn may_lose_appends(self) -> bool {
+        self.log.remote.as_ref().is_some_and(|remote| remote.is_frozen || self.remote_conflict(NO_EPOCH).is_some())
     }
 
     /// Like [`Self::remote_conflict`], for a remote tier with the offsets `range`.

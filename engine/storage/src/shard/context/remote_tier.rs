@@ -1,8 +1,8 @@
 //! A shard's access to the remote tier, which fetches, DeleteRecords, uploads and replication share.
 //! `engine/docs/tiered-storage.md` has the rules.
 
-use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeSet, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +30,8 @@ use crate::shard::message::AdoptionEffect;
 const RESEND_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum number of changes in one request. Their records fit into one metadata log entry.
 const MAX_CHANGES_PER_REQUEST: usize = 4_096;
+/// The time without a finished check after which the unchecked partitions accept records.
+const MAX_CHECK_WAIT: Duration = Duration::from_secs(10);
 
 /// Returns the offsets of a partition's remote tier in `image`.
 pub(in crate::shard) fn remote_range(image: &MetadataImage, id: PartitionId) -> RemoteRange {
@@ -53,6 +55,11 @@ pub struct RemoteTier {
     changes_notify: Notify,
     /// Notified when the shard has applied a metadata image.
     pub(in crate::shard) applied: Notify,
+    /// The partitions whose batches wait until their metadata has been compared with the store (TS25).
+    unchecked: RefCell<BTreeSet<PartitionId>>,
+    check_deadline: Cell<Instant>,
+    /// Notified when a partition leaves `unchecked`.
+    pub(in crate::shard) checked: Notify,
 }
 
 impl RemoteTier {
@@ -79,7 +86,31 @@ impl RemoteTier {
             changes: RefCell::default(),
             changes_notify: Notify::default(),
             applied: Notify::default(),
+            unchecked: RefCell::default(),
+            check_deadline: Cell::default(),
+            checked: Notify::default(),
         }
+    }
+
+    /// Makes the batches of the partitions `ids` wait for [`RemoteTier::on_checked`], unless the store hangs.
+    pub(in crate::shard) fn await_checks(&self, ids: BTreeSet<PartitionId>) {
+        self.unchecked.replace(ids);
+        self.check_deadline.set(self.context.io.now() + MAX_CHECK_WAIT);
+    }
+
+    /// Notes that a sweep has compared the partition with the store, or has failed.
+    pub(in crate::shard) fn on_checked(&self, id: PartitionId) {
+        if self.is_unchecked(id) {
+            self.unchecked.borrow_mut().remove(&id);
+            self.check_deadline.set(self.context.io.now() + MAX_CHECK_WAIT);
+            self.checked.notify();
+        }
+    }
+
+    /// Returns true while the partition's batches must wait, because the store may turn out to have their offsets.
+    #[inline]
+    pub(in crate::shard) fn is_unchecked(&self, id: PartitionId) -> bool {
+        self.unchecked.borrow().contains(&id) && self.context.io.coarse_now() < self.check_deadline.get()
     }
 
     /// Returns a partition's pointer in the applied metadata. While an image is being applied, the log may already have

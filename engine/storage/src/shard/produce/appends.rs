@@ -19,10 +19,13 @@ use crate::log::journal::commit_group::EntryKind;
 use crate::shard::Shard;
 use crate::shard::context::ShutdownStep;
 use crate::shard::context::upcalls::ReplicaEvents;
-use crate::shard::message::Produced;
 use crate::shard::message::exchange::ProduceBatch;
+use crate::shard::message::{Produced, RejectionDetails};
 use crate::shard::partition::waiters::Waiter;
 use crate::shard::partition::{AppendOutcome, CommitTarget, Partition};
+
+const FROZEN: &str = "The partition is frozen, because its remote store may be newer than the metadata. An operator \
+                      must run `corelog remote adopt`.";
 
 impl Shard {
     /// Appends or parks a batch that has passed validation, or reports why it has not. Waits if the shard has no
@@ -44,7 +47,7 @@ impl Shard {
                     .send_result(batch.reply_to, result.unwrap_or(Produced::rejected(ErrorCode::NotLeaderOrFollower)));
             }
         };
-        if self.parked.must_park(batch) {
+        if self.parked.must_park(batch, &self.remote) {
             if let Some(replication) = self.replication.as_ref().filter(|_| batch.acks == 1) {
                 replication.on_acks_one_parked(id);
             }
@@ -72,7 +75,7 @@ impl Shard {
             let yield_budget = YieldBudget::new(io);
             while let Some(parked) = self.parked.next(id) {
                 yield_budget.spend(1 + parked.batch.part.records.len() / BYTES_PER_COST).await;
-                match self.parked.wait_for_log(&parked).await {
+                match self.parked.wait_for_log(&parked, &self.remote).await {
                     Ok(()) => {
                         let validated = parked.checked.stamp(&parked.batch.part.records, io.wall_clock_ms());
                         self.append_when_admitted(&parked.batch, &validated, Some(parked.leader_epoch)).await;
@@ -147,6 +150,9 @@ impl Shard {
         if partition.log.borrow().activities.is_truncating() || !partition.is_active_leader() {
             return Err(ErrorCode::NotLeaderOrFollower);
         }
+        if partition.log.borrow().tiers().may_lose_appends() {
+            return Err(ErrorCode::KafkaStorageError);
+        }
         // Under another leader, the batch's transaction may have ended and the next one begun.
         if parked_in.is_some_and(|epoch| !partition.leads_since(epoch)) {
             return Err(ErrorCode::NotLeaderOrFollower);
@@ -205,6 +211,14 @@ impl Shard {
     /// Rejects a batch with a retriable error. The partition remembers the rejection, so that the producer's later
     /// batches cannot be appended before the retry.
     pub(super) fn reject_retriable(&self, batch: &ProduceBatch, error: ErrorCode) {
+        let is_frozen = |partition: &Partition| partition.log.borrow().tiers().may_lose_appends();
+        if error == ErrorCode::KafkaStorageError
+            && self.context.partitions.borrow().get(&batch.part.id).is_some_and(is_frozen)
+        {
+            let details = RejectionDetails { record_errors: Vec::new(), message: Some(FROZEN.to_owned()) };
+            return self
+                .send_rejection(batch, Produced { details: Some(Box::new(details)), ..Produced::rejected(error) });
+        }
         if matches!(error, ErrorCode::KafkaStorageError | ErrorCode::RequestTimedOut) {
             self.append_failed(batch.part.id);
         }
@@ -213,10 +227,14 @@ impl Shard {
 
     /// Like [`Shard::reject_retriable`], for an error that says nothing about this shard's disk.
     pub(super) fn send_retriable(&self, batch: &ProduceBatch, error: ErrorCode) {
+        self.send_rejection(batch, Produced::rejected(error));
+    }
+
+    fn send_rejection(&self, batch: &ProduceBatch, result: Produced) {
         if let Some(partition) = self.context.partitions.borrow_mut().get_mut(&batch.part.id) {
             partition.record_rejection(&batch.part);
         }
-        self.exchange.send_result(batch.reply_to, Produced::rejected(error));
+        self.exchange.send_result(batch.reply_to, result);
     }
 
     /// Task that, after each journal flush, marks the flushed batches as durable in their partitions and completes the

@@ -1,5 +1,5 @@
-//! Parking: a validated batch that waits for its own log, its data directory or a handover leaves the produce queue or
-//! the slow path, so that the batches of other partitions can pass it.
+//! Parking: a validated batch that waits for its own log, its data directory, a handover or the check of its remote
+//! tier leaves the produce queue or the slow path, so that the batches of other partitions can pass it.
 //!
 //! A partition with parked batches has a task of its own, which appends them. Parking reserves nothing in the log: the
 //! role, the producer's epoch and sequence, its transaction and `read.only` are checked at the append. A transaction
@@ -36,6 +36,7 @@ use crate::log::PartitionId;
 use crate::log::partition::direct::QueueLevel;
 use crate::shard::context::ShardContext;
 use crate::shard::context::node_events::held_connections::MAX_PARKING_PAUSE;
+use crate::shard::context::remote_tier::RemoteTier;
 use crate::shard::disk::LogStore;
 use crate::shard::disk::disk_errors::DiskHealth;
 use crate::shard::message::exchange::ProduceBatch;
@@ -140,13 +141,14 @@ impl ParkedBatches {
 
     /// Returns true if `batch` has to wait for something that other partitions do not need.
     #[inline]
-    pub(super) fn must_park(&self, batch: &ProduceBatch) -> bool {
+    pub(super) fn must_park(&self, batch: &ProduceBatch, remote: &RemoteTier) -> bool {
         let part = &batch.part;
         let partitions = self.context.partitions.borrow();
         let Some(partition) = partitions.get(&part.id) else { return false };
         self.store.tails.queue_level(&partition.log.borrow()) >= QueueLevel::Full
             || self.store.data_dirs.len() > 1 && !partition.data_dir().has_quota(part.records.len())
             || partition.write_mode(batch.acks) == WriteMode::Paused
+            || remote.is_unchecked(part.id)
             || self.queues.borrow().contains_key(&part.id)
     }
 
@@ -193,15 +195,19 @@ impl ParkedBatches {
     ///
     /// # Errors
     /// A retriable error, at the batch's deadline or when the partition stops accepting the batch.
-    pub(super) async fn wait_for_log(&self, parked: &ParkedBatch) -> Result<(), ErrorCode> {
+    pub(super) async fn wait_for_log(&self, parked: &ParkedBatch, remote: &RemoteTier) -> Result<(), ErrorCode> {
         loop {
-            let Some(event) = self.awaited_event(parked)? else { return Ok(()) };
+            let Some(event) = self.awaited_event(parked, remote)? else { return Ok(()) };
             self.context.io.timeout(CHECK_INTERVAL, event.notified_since(event.generation())).await;
         }
     }
 
     /// Returns the event that may unblock `parked`, or `None` if the batch can be appended.
-    fn awaited_event(&self, parked: &ParkedBatch) -> Result<Option<&Notify>, ErrorCode> {
+    fn awaited_event<'a>(
+        &'a self,
+        parked: &ParkedBatch,
+        remote: &'a RemoteTier,
+    ) -> Result<Option<&'a Notify>, ErrorCode> {
         let partitions = self.context.partitions.borrow();
         let partition = partitions.get(&parked.batch.part.id);
         let partition = partition.filter(|partition| partition.leads_since(parked.leader_epoch));
@@ -215,6 +221,9 @@ impl ParkedBatches {
         }
         if parked.is_paused(partition) {
             return Ok(Some(&self.context.pause_ended));
+        }
+        if remote.is_unchecked(parked.batch.part.id) {
+            return Ok(Some(&remote.checked));
         }
         Ok((self.store.tails.queue_level(&partition.log.borrow()) >= QueueLevel::Full).then_some(&self.store.drained))
     }

@@ -42,7 +42,8 @@ const URGENT_BYTES: u64 = 1 << 30;
 const SWEEP_INTERVAL: Duration = Duration::from_hours(24);
 /// A partition that this broker begins to lead this soon after its start is swept at once.
 const STARTUP_PERIOD: Duration = Duration::from_mins(10);
-const FROZEN: &str = "it is frozen, because the store may be newer than the metadata; run `corelog remote adopt`";
+const FROZEN: &str =
+    "it is frozen and rejects producers, because the store may be newer than the metadata; run `corelog remote adopt`";
 
 /// A part of a job, in the order in which failures are reported.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -328,7 +329,8 @@ impl Uploader {
             tracing::error!(
                 partition = %log.borrow().name,
                 "the partition's remote tier is frozen, because the store may have commits that the metadata has lost. \
-                 Nothing is uploaded, evicted or deleted until you run `corelog remote adopt`"
+                 It rejects producers, and nothing is uploaded, evicted or deleted, until you run `corelog remote \
+                 adopt`"
             );
         }
         let is_due = now >= schedule.next_job
@@ -422,12 +424,15 @@ impl Uploader {
 
     async fn sweep(&self, leadership: &Leadership) -> Result<(), RoundError> {
         let on_current = |needs_commit| {
+            self.remote.on_checked(leadership.id);
             self.update(leadership.id, |schedule| {
                 schedule.is_swept = true;
                 schedule.needs_commit = needs_commit;
             })
         };
-        leadership.sweep(on_current).await?;
+        let result = leadership.sweep(on_current).await;
+        self.remote.on_checked(leadership.id);
+        result?;
         self.update(leadership.id, |schedule| schedule.next_sweep = self.context.io.now() + SWEEP_INTERVAL);
         Ok(())
     }

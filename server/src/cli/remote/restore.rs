@@ -169,7 +169,7 @@ struct PausedTopic {
     partitions: Vec<i32>,
     /// The retention on each leader, without duplicates.
     retention: Vec<String>,
-    /// The number of uploaded records that the retention deletes at once.
+    /// The number of uploaded records that are past the retention by the old cluster's clocks. They may expire at once.
     expired: u64,
 }
 
@@ -214,8 +214,8 @@ pub(super) fn resume_retention(
         client.say(&table(["TOPIC", "PARTITIONS", "RETENTION", "PAST RETENTION"], topics.iter().map(row)));
     }
     let question = format!(
-        "Resume the retention of {}? This deletes {} at once. To keep records, first raise the retention with \
-         `corelog topic alter`.",
+        "Resume the retention of {}? This deletes up to {} at once. To keep records, first raise the retention \
+         with `corelog topic alter`.",
         count(topics.len(), "topic"),
         count(expired, "uploaded record")
     );
@@ -230,11 +230,11 @@ pub(super) fn resume_retention(
         () if !failures.is_empty() => failures.join("\n"),
         () if topics.is_empty() => "No retention is paused.".to_owned(),
         () if resumes => format!(
-            "Resumed the retention of {}. It deletes {} now.",
+            "Resumed the retention of {}. It deletes up to {} now.",
             count(topics.len(), "topic"),
             count(expired, "record")
         ),
-        () => format!("{} would expire now. Nothing was changed.", count(expired, "record")),
+        () => format!("Up to {} would expire now. Nothing was changed.", count(expired, "record")),
     });
     Ok(failures.is_empty() && survey.problems.is_empty())
 }

@@ -16,8 +16,12 @@ fn restored_records_keep_their_append_times() {
     let (status, output) = tiered.remote(&["restore", "--confirm", &old_id]);
     assert_eq!(status, 0, "{output}");
     let address = tiered.cluster.client_address(0).to_string();
-    let described = tiered.cluster.output(&["group", "describe", GROUP, "--json", "-b", &address]);
-    let described: Value = serde_json::from_slice(&described.stdout).expect("JSON");
-    let partition = &described["partitions"][0];
-    assert!(partition["lag"] == 1 && partition["is_age_estimate"] == false, "{partition}");
+    // Without an append time, the age would remain 0.
+    await_some("the age of the restored record", || {
+        let described = tiered.cluster.output(&["group", "describe", GROUP, "--json", "-b", &address]);
+        let described: Value = serde_json::from_slice(&described.stdout).expect("JSON");
+        let partition = &described["partitions"][0];
+        assert_eq!(partition["lag"], 1, "{partition}");
+        partition["age_ms"].as_u64().filter(|age_ms| *age_ms > 0)
+    });
 }

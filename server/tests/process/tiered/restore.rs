@@ -88,7 +88,7 @@ fn records_past_their_retention_are_counted_and_kept_until_the_operator_agrees()
     let topic = &dry_run.json()["topics"][0];
     assert!(topic["records"] == 9 && topic["expired"] == 9 && topic["retention"]["ms"] == 6_000, "{topic}");
     assert!(cli.ok("remote status").contains("corelog remote resume-retention"));
-    cli.fails("remote resume-retention", 2, "This deletes 9 uploaded records");
+    cli.fails("remote resume-retention", 2, "This deletes up to 9 uploaded records");
     cli.ok("remote resume-retention t --yes");
     await_some("the expiry", || (count(&cli, "t") == 0).then_some(()));
 }

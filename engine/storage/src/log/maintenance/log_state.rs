@@ -92,6 +92,12 @@ impl LogState {
         LogState { append_times: index.times().clone(), ..self }
     }
 
+    /// Like [`LogState::with_own_clock`], for a state from the store, whose clock cannot be compared with this one.
+    pub(crate) fn with_unknown_clock(mut self, date_back: impl Fn(u64) -> u32) -> LogState {
+        self.append_times.allow_for_unknown_clock(date_back);
+        self
+    }
+
     /// Iterates over the open transactions, as the producer id and the offsets of the first and the last record.
     pub(crate) fn open_transactions(&self) -> impl Iterator<Item = (i64, i64, i64)> {
         self.producers.open_transactions()

@@ -30,10 +30,10 @@ pub(crate) fn record_age(log: &Log, offset: i64, now_ms: i64) -> RecordAge {
     RecordAge { ms: u64::try_from(now_ms - later_ms).unwrap_or(0), is_estimate: true }
 }
 
-/// Returns the earliest time, on this broker's clock, at which the record at `offset` may have been appended. The unit
-/// is seconds since the Unix epoch. Returns 0 if the record is older than the index of append times.
-pub(crate) fn earliest_append_s(log: &Log, offset: i64) -> u32 {
-    log.append_times.times().find(offset).map_or(0, |span| span.first_s)
+/// Returns the latest time, on this broker's clock, at which the record at `offset` may have been appended. The unit is
+/// seconds since the Unix epoch. A record that is older than the index of append times gets the time of a later one.
+pub(crate) fn latest_append_s(log: &Log, offset: i64) -> Option<u32> {
+    log.append_times.times().within(offset..i64::MAX).first().map(|span| span.last_s)
 }
 
 /// Returns the first offset that may have been appended at or after `time_ms`, or the high watermark.

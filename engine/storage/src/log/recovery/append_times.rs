@@ -88,6 +88,18 @@ impl AppendTimes {
         times
     }
 
+    /// Widens spans from a clock whose offset is unknown, so that each ends no earlier than its records did on this
+    /// broker's clock. Only differences between the times are certain, and the newest record may be from just now.
+    /// `date_back` returns this broker's time for an age in milliseconds.
+    pub(in crate::log) fn allow_for_unknown_clock(&mut self, date_back: impl Fn(u64) -> u32) {
+        // A time is rounded up.
+        let newest_s = self.spans.last().map_or(0, |span| span.last_s.saturating_sub(1));
+        for span in &mut self.spans {
+            span.last_s = date_back(u64::from(newest_s.saturating_sub(span.last_s)) * 1000);
+            span.first_s = span.first_s.min(span.last_s);
+        }
+    }
+
     /// Returns true if this can be the index of a log that ends at `end`.
     pub(in crate::log) fn is_plausible_below(&self, end: i64) -> bool {
         self.spans.len() <= MAX_SPANS

@@ -135,7 +135,17 @@ impl SteadyClock {
     pub(in crate::shard) fn earliest_now_ms(&self, io: &Io) -> i64 {
         let last_trusted_ms = || io.wall_clock_ms().min((i64::from(self.trusted_s.get()) - 1) * 1000);
         let now_ms = self.trusted_now_ms(io).unwrap_or_else(last_trusted_ms);
-        now_ms - (i64::from(self.behind_s.get()) + i64::from(self.correcting_s.get())) * 1000
+        now_ms - self.pending_correction_ms()
+    }
+
+    /// Returns the wall-clock time, in milliseconds, without the forward jumps that the stored times do not have yet.
+    pub(in crate::shard) fn uncorrected_now_ms(&self, io: &Io) -> i64 {
+        self.trusted_now_ms(io);
+        io.wall_clock_ms() - self.pending_correction_ms()
+    }
+
+    fn pending_correction_ms(&self) -> i64 {
+        (i64::from(self.behind_s.get()) + i64::from(self.correcting_s.get())) * 1000
     }
 
     /// Returns the receive time, in seconds since the Unix epoch, of records that are `age_ms` old now. That time is as

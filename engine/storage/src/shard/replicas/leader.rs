@@ -244,7 +244,10 @@ impl LogSender {
                     offsets.start..end,
                     self.context.steady_clock.earliest_now_ms(&self.context.io),
                 ),
-                append_ages(log.append_times_for_follower(offsets.start..end), self.context.io.wall_clock_ms()),
+                append_ages(
+                    log.append_times_for_follower(offsets.start..end),
+                    self.context.steady_clock.uncorrected_now_ms(&self.context.io),
+                ),
             ),
             false => (0, Vec::new()),
         };

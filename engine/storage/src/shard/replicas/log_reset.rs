@@ -170,7 +170,8 @@ impl LogResetter {
                     "this replica is missing records that were uploaded or deleted; it discards its log and leads from \
                      the end of the remote tier"
                 );
-                self.empty_log(log, start, state.value).await
+                let date_back = |age_ms| self.context.steady_clock.date_back(&self.context.io, age_ms);
+                self.empty_log(log, start, state.value.with_unknown_clock(date_back)).await
             }
             LogReset::Inherit(bounds) => {
                 log.borrow_mut().set_bounds(bounds);

@@ -71,14 +71,19 @@ fn evicted_markers_and_aborted_records_have_no_age() {
     });
 }
 
+/// Restarts broker 3 with a clock that is half an hour ahead.
+fn set_clock_ahead(client: &ScenarioClient<'_>, nemesis: &mut Nemesis<'_>) {
+    client.kill(client.broker(3));
+    client.cluster.world.jump_wall_clock(client.broker(3).broker, 1_800_000);
+    client.broker(3).set_setting("log.retention.check.interval.ms", Some("500"));
+    nemesis.start_all();
+}
+
 /// Makes broker 3, whose clock is ahead, the leader after `replicas` have evicted some records.
 fn lead_with_clock_ahead(replicas: &'static [i32]) {
     with_idle(1, Topic::Kept, |client, _, nemesis| {
         let world = &client.cluster.world;
-        client.kill(client.broker(3));
-        world.jump_wall_clock(client.broker(3).broker, 1_800_000);
-        client.broker(3).set_setting("log.retention.check.interval.ms", Some("500"));
-        nemesis.start_all();
+        set_clock_ahead(client, nemesis);
         client.move_to(replicas, replicas.len());
         client.set_config(TOPIC_RESOURCE, "kept", "retention.ms", "1200000");
         client.produce(records(0..5));
@@ -99,4 +104,54 @@ fn leader_whose_clock_is_ahead_keeps_uploaded_records() {
 #[ignore = "long"]
 fn new_replica_whose_clock_is_ahead_keeps_evicted_records() {
     lead_with_clock_ahead(&[2]);
+}
+
+/// TS12: the leader has only the uploader's times, because it resumes from the store. A restore does the same.
+#[test]
+#[ignore = "long"]
+fn unclean_leader_whose_clock_is_ahead_keeps_uploaded_records_for_their_retention() {
+    with_idle(1, Topic::Short, |client, _, nemesis| {
+        let world = &client.cluster.world;
+        set_clock_ahead(client, nemesis);
+        client.set_config(TOPIC_RESOURCE, "short", "unclean.leader.election.enable", "true");
+        client.set_config(TOPIC_RESOURCE, "short", "retention.ms", "60000");
+        client.move_to(&[2, 3], 2);
+        client.kill(client.broker(3));
+        client.produce(records(0..5));
+        let produced = world.now();
+        client.wait_for_eviction(5);
+        client.fail_over_to(3);
+        world.run_for((produced + ms(55_000)).since(world.now()));
+        assert_eq!(client.offset(LOG_START), 0, "the records are younger than the retention");
+        world.run_for(ms(60_000));
+        assert_eq!(client.offset(LOG_START), 5, "the records must still expire");
+        nemesis.start_all();
+    });
+}
+
+/// TS12: old spans of append times last for many seconds, and an object may end anywhere in one.
+#[test]
+#[ignore = "long"]
+fn leader_whose_clock_is_ahead_expires_no_object_early() {
+    with_idle(1, Topic::Short, |client, _, nemesis| {
+        let world = &client.cluster.world;
+        set_clock_ahead(client, nemesis);
+        client.set_config(TOPIC_RESOURCE, "short", "retention.ms", "200000");
+        client.set_config(TOPIC_RESOURCE, "short", "retention.bytes", "-1");
+        client.move_to(&[2, 3], 2);
+        let mut sent = Vec::new();
+        for value in 0..80 {
+            if value == 30 {
+                client.move_to(&[3, 2], 2);
+            }
+            sent.push(world.now());
+            client.produce(records(value..value + 1));
+            world.run_for(ms(3_000));
+            if let Some(deleted) = (client.offset(LOG_START) as usize).checked_sub(1) {
+                let age = world.now().since(sent[deleted]);
+                assert!(age >= ms(200_000), "offset {deleted} has expired at the age {age:?}");
+            }
+        }
+        assert!(client.offset(LOG_START) > 0, "the records must still expire");
+    });
 }

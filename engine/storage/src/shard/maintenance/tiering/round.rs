@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use engine_metadata::metadata::remote::RemotePointer;
 use engine_metadata::metadata::remote::{ObjectSummary, PointerChange, RemoteChange};
-use engine_runtime::io::YieldBudget;
 use engine_runtime::io::store::StoreErrorKind;
+use engine_runtime::io::{Instant, YieldBudget, ceil_seconds};
 use engine_runtime::stats::DiskWork;
 
 use crate::log::PartitionId;
@@ -21,7 +21,7 @@ use crate::log::maintenance::retention;
 use crate::log::maintenance::retention::RetentionUnit;
 use crate::log::partition::SharedLog;
 use crate::log::partition::gaps;
-use crate::log::partition::lag::earliest_append_s;
+use crate::log::partition::lag::latest_append_s;
 use crate::log::partition::reader::{self, ReadOutcome};
 use crate::log::partition::remote::RemoteRange;
 use crate::log::segment::Segment;
@@ -54,6 +54,8 @@ pub(in crate::shard) struct Leadership {
     pub id: PartitionId,
     pub epoch: i32,
     pub log: SharedLog,
+    /// When the shard started.
+    pub started: Instant,
 }
 
 /// A round that follows the commit `sequence`.
@@ -128,9 +130,13 @@ impl Leadership {
     }
 
     /// Describes an object for retention. Its receive time is from the uploader's clock, which may be behind this
-    /// broker's clock. The object therefore counts as no older than this replica's append times allow (TS12).
+    /// broker's clock. The object therefore counts as no older than this replica can prove (TS12).
     fn unit_of(&self, object: ObjectSummary) -> RetentionUnit {
-        let received_s = object.received_s.max(earliest_append_s(&self.log.borrow(), object.end - 1));
+        let io = &self.context.io;
+        // Without any append time, the log has received no record since the start.
+        let started_s = || ceil_seconds(io.wall_clock_ms() - io.now().since(self.started).as_millis() as i64);
+        let appended_s = latest_append_s(&self.log.borrow(), object.end - 1).unwrap_or_else(started_s);
+        let received_s = object.received_s.max(appended_s);
         as_unit(ObjectSummary { received_s, ..object })
     }
 

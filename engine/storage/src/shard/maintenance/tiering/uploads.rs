@@ -281,6 +281,7 @@ impl Uploader {
             id,
             epoch,
             log: partition.log.clone(),
+            started: self.started,
         })
     }
 

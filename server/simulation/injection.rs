@@ -638,7 +638,7 @@ fn run_before_first_checkpoint() -> ScriptRun {
 }
 
 #[test]
-fn startup_removes_only_deleted_or_empty_partition_dirs() {
+fn startup_removes_only_the_directories_of_deleted_topics() {
     let mut run = run_before_first_checkpoint();
     let young = [run.files("t-0"), run.files("t-1")];
     assert!(
@@ -650,7 +650,10 @@ fn startup_removes_only_deleted_or_empty_partition_dirs() {
     run.step(Delete("gone")).expect("the topic is deleted");
     run.crash(CrashKind::Kill);
     run.cluster.world.block_on(run.cluster.broker, |io| async move {
-        create_stray_dir(&io, "gone-0", Some(&format!("version: 0\ntopic_id: {deleted}")), true).await;
+        for name in ["gone-0", "backup-0"] {
+            create_stray_dir(&io, name, Some(&format!("version: 0\ntopic_id: {deleted}")), true).await;
+        }
+        create_stray_dir(&io, "gone-1", None, false).await;
         create_stray_dir(&io, "lost-0", Some("version: 0\ntopic_id: AAAAAAAAAAAAAAAAAAAABQ"), true).await;
         create_stray_dir(&io, "unsaid-0", None, true).await;
         create_stray_dir(&io, "empty-0", None, false).await;
@@ -661,7 +664,8 @@ fn startup_removes_only_deleted_or_empty_partition_dirs() {
     run.start_without_faults().expect("one copy is enough");
     run.crash(CrashKind::Kill);
     run.start_without_faults().expect("the broker starts without faults");
-    assert!(run.files("gone-0").is_empty() && run.files("empty-0").is_empty(), "nobody's");
+    assert!(run.files("gone-0").is_empty() && run.files("gone-1").is_empty(), "the topic is deleted");
+    assert!(!run.files("backup-0").is_empty() && !run.files("empty-0").is_empty(), "no topic has had these names");
     assert!(!run.files("unsaid-0").is_empty(), "records without a topic id are kept");
     assert!(!run.files("lost-0").is_empty(), "an unknown topic is kept because the metadata log may have lost it");
     assert_eq!([run.files("t-0"), run.files("t-1")], young, "files of a known topic are kept");

@@ -5,9 +5,9 @@
 //! topic's absence from the metadata log proves nothing, because the log may be an older copy. A directory that cannot
 //! be identified or removed is kept and logged, and startup continues.
 //!
-//! Invariant: a directory is removed as a stray only if the metadata log records its topic's deletion, or if it
-//! contains only log files without records. A replica's directory is also removed if its journal is lost and another
-//! broker has all of its committed records.
+//! Invariant: a directory is removed as a stray only if it has a name that the broker has given it, and either the
+//! metadata log records its topic's deletion or it contains only log files without records. A replica's directory is
+//! also removed if its journal is lost and another broker has all of its committed records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -442,6 +442,15 @@ impl<'a> DirScan<'a> {
             );
             return Ok(());
         }
+        if older_contents.moves >= newer_contents.moves {
+            tracing::warn!(
+                "ignoring directory {}: it is a copy of {} that no log directory move has left behind; the directory \
+                 and its files stay on disk. Move it out of the data directory",
+                old_path.display(),
+                path(newer).display()
+            );
+            return Ok(());
+        }
         tracing::info!("removing directory {}, left over from a log directory move", old_path.display());
         if let Err(error) =
             remove_partition_dir(self.io, &Trash::default(), &self.data_dirs[older.data_dir], &old_path).await
@@ -470,9 +479,12 @@ async fn classify(
         let is_known = image.has_partition(id.topic_id, id.partition);
         return Ok(if is_known { Disposition::MoveCopy(id) } else { Disposition::FinishDelete });
     }
-    if !looks_like_partition(name) && parse_fallback_name(name).is_none() {
+    let is_fallback = parse_fallback_name(name).is_some();
+    if !looks_like_partition(name) && !is_fallback {
         return Ok(Disposition::Keep);
     }
+    // A name such as `orders-00` has no topic, because the broker writes the index without leading zeros.
+    let topic_name = partition_of(name).and_then(|index| name.strip_suffix(&format!("-{index}"))).unwrap_or_default();
     let contents = DirContents::read(io, dir).await?;
     let is_named_after =
         |id: PartitionId| name == fallback_name(id) || default_name(image, id).is_some_and(|usual| usual == name);
@@ -504,14 +516,26 @@ async fn classify(
             Disposition::KeepAndWarn("the directory contains files that the broker did not create".to_owned())
         }
         Owner::UnknownTopic(topic_id) => {
-            Disposition::Delete(format!("the partition's topic {topic_id} has been deleted"))
+            match if is_fallback { Some(true) } else { image.deleted_names.was_named(topic_id, topic_name) } {
+                Some(true) => Disposition::Delete(format!("the partition's topic {topic_id} has been deleted")),
+                Some(false) => Disposition::KeepAndWarn(format!(
+                    "the directory has files of the deleted topic {topic_id}, but the broker has not given it this name"
+                )),
+                None => Disposition::KeepAndWarn(format!(
+                    "the directory has files of the topic {topic_id}, which was deleted before corelog.version 4, so \
+                     its name is unknown. Delete the directory unless it is a copy that you need"
+                )),
+            }
         }
         Owner::Unidentified if contents.has_records => {
             Disposition::KeepAndWarn("the directory holds records but does not identify their topic".to_owned())
         }
         // An empty directory may not be ours, and uses no space.
         Owner::Unidentified if contents.is_empty => Disposition::Keep,
-        Owner::Unidentified => Disposition::Delete("the directory holds no records".to_owned()),
+        Owner::Unidentified if image.deleted_names.contains(topic_name) => {
+            Disposition::Delete("the directory has the name of a deleted topic, and holds no records".to_owned())
+        }
+        Owner::Unidentified => Disposition::KeepAndWarn("the directory's name is not that of a partition".to_owned()),
     })
 }
 

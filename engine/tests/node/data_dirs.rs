@@ -408,20 +408,39 @@ fn manual_backup_is_neither_loaded_nor_deleted() {
     broker.stop();
     let originals =
         world.files(node).into_iter().filter(|(path, _)| path.parent().is_some_and(|dir| dir.ends_with("t-0")));
-    let mut dated = Vec::new();
+    let mut copies = Vec::new();
     for (path, _) in originals {
         let content = world.file_content(node, &path).expect("the file exists");
         let [by_name, by_date] = ["/one/backup-0", "/one/t-0.backup-20261225"]
             .map(|dir| Path::new(dir).join(path.file_name().expect("a name")));
         [&by_name, &by_date].into_iter().for_each(|copy| world.put_file(node, copy, &content));
-        dated.push(by_date);
+        copies.extend([by_name, by_date]);
     }
     let broker = start();
     assert_all_readable(&broker, 5);
     broker.delete_topic();
     broker.stop();
     start();
-    assert!(dated.iter().all(|path| world.file_content(node, path).is_some()));
+    assert!(copies.iter().all(|path| world.file_content(node, path).is_some()));
+}
+
+#[test]
+fn manual_backup_in_another_data_directory_is_not_taken_for_the_source_of_a_move() {
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    let start = || Broker::start(world.clone(), node, config(&["/one", "/two"], 0), PARTITIONS, &[("segment.ms", "1")]);
+    let broker = start();
+    append_to_all(&broker, 0..9);
+    broker.stop();
+    let [here, there] = if partitions_in(&world, node, "/one/t-0") == 1 { ["/one", "/two"] } else { ["/two", "/one"] };
+    let path = |dir: &str, name: &str| Path::new(dir).join("t-0").join(name);
+    let names = ["partition.metadata", "00000000000000000000.log"];
+    for name in names {
+        let content = world.file_content(node, &path(here, name)).expect("the file exists");
+        world.put_file(node, &path(there, name), &content);
+    }
+    assert_all_readable(&start(), 9);
+    assert!(names.iter().all(|name| world.file_content(node, &path(there, name)).is_some()));
 }
 
 #[test]

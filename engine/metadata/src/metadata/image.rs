@@ -11,6 +11,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine_runtime::ids::PartitionId;
+use engine_runtime::version::Version;
 use thiserror::Error;
 use wire::protocol::Uuid;
 
@@ -20,6 +21,7 @@ use super::configs::broker_configs::{self, BrokerValues, Settings};
 use super::configs::resource_configs::{self, ResourceKind};
 use super::configs::{dynamic_configs, topic_configs};
 use super::degraded::BrokerCondition;
+use super::deleted_names::{self, DeletedNames};
 use super::delta::MetadataDelta;
 use super::handovers::Nominations;
 use super::mirrors::Mirrors;
@@ -73,6 +75,8 @@ pub struct MetadataImage {
     /// A broker consults this list when it finds a log directory whose topic is not in the metadata. A listed topic was
     /// deleted on purpose. Any other may have been lost from the metadata log.
     pub deleted: Arc<VecDeque<Uuid>>,
+    /// The names of those topics, as far as they are known.
+    pub deleted_names: DeletedNames,
     /// Topic ids by topic name.
     pub names: Map<String, Uuid>,
     /// An index for finding topic names that collide in metrics, where '.' and '_' are equivalent. It lists each topic
@@ -136,6 +140,7 @@ impl Default for MetadataImage {
             partition_count: 0,
             name_bytes: 0,
             deleted: Arc::default(),
+            deleted_names: DeletedNames::default(),
             names: Map::default(),
             metric_names: Map::default(),
             brokers: BTreeMap::new(),
@@ -373,6 +378,7 @@ impl MetadataImage {
             | MetadataRecord::Cluster { .. }
             | MetadataRecord::ChosenClusterId { .. }
             | MetadataRecord::Topic { .. }
+            | MetadataRecord::DeletedName { .. }
             | MetadataRecord::Partition { .. }
             | MetadataRecord::Nomination { .. }
             | MetadataRecord::Marks { .. }
@@ -447,6 +453,7 @@ impl MetadataImage {
                     self.operations.remove_topic(*id);
                     self.mirrors.remove_topic(*id);
                     self.names.remove_mut(&topic.name);
+                    self.deleted_names.insert(*id, deleted_names::checksum_of(&topic.name));
                     metric_name(&topic.name).map(|name| self.metric_names.remove_mut(&name));
                 }
                 assert_eq!(
@@ -456,8 +463,10 @@ impl MetadataImage {
                 );
                 let deleted = Arc::make_mut(&mut self.deleted);
                 deleted.push_back(*id);
-                deleted.drain(..deleted.len().saturating_sub(MAX_DELETED_TOPIC_IDS));
+                let forgotten = deleted.drain(..deleted.len().saturating_sub(MAX_DELETED_TOPIC_IDS));
+                forgotten.for_each(|id| self.deleted_names.remove(id));
             }
+            MetadataRecord::DeletedName { id, checksum } => self.deleted_names.insert(*id, *checksum),
             MetadataRecord::TopicConfig { topic_id, name, value } => {
                 self.set_topic_config(*topic_id, name, value.as_deref())?;
             }
@@ -612,6 +621,7 @@ impl MetadataImage {
             partition_count: _,
             name_bytes: _,
             deleted,
+            deleted_names,
             names: _,
             metric_names: _,
             brokers,
@@ -658,6 +668,9 @@ impl MetadataImage {
         }
         records.extend(broker_records(None, cluster_configs));
         records.extend(deleted.iter().map(|id| MetadataRecord::RemoveTopic { id: *id }));
+        if super::features::version(self) >= Version::V4 {
+            records.extend(deleted_names.to_records());
+        }
         for topic in topics.values() {
             records.extend(topic.to_records());
         }
@@ -864,6 +877,7 @@ impl MetadataDelta {
             // Shards derive no state from these records; they read the image on demand.
             MetadataRecord::Cluster { .. }
             | MetadataRecord::ChosenClusterId { .. }
+            | MetadataRecord::DeletedName { .. }
             | MetadataRecord::Voter { .. }
             | MetadataRecord::NodeInfo { .. }
             | MetadataRecord::ProducerIds { .. }
@@ -972,7 +986,6 @@ fn set(values: &mut BTreeMap<String, String>, name: &str, value: Option<&str>) {
 #[cfg(test)]
 mod tests {
     use engine_runtime::link::field::Field;
-    use engine_runtime::version::Version;
 
     use super::*;
 

@@ -10,6 +10,7 @@ pub mod configs;
 pub mod cordon;
 pub mod dead_letters;
 pub mod degraded;
+pub mod deleted_names;
 mod delta;
 pub mod elections;
 pub mod features;

@@ -94,6 +94,13 @@ pub enum MetadataRecord {
         /// The id of the topic to delete.
         id: Uuid,
     },
+    /// In a snapshot, follows the [`MetadataRecord::RemoveTopic`] of a topic whose name is known.
+    DeletedName {
+        /// The id of the deleted topic.
+        id: Uuid,
+        /// The CRC-32C of its name.
+        checksum: u32,
+    },
     /// Sets or removes a topic config. It is keyed by topic id, so a recreated topic does not inherit it.
     TopicConfig {
         /// The id of the configured topic.
@@ -395,6 +402,8 @@ variants!(MetadataRecord {
     43 => MirrorDenial { mirror, denial, held },
     #[since(V4)]
     44 => MirrorHistory { mirror, history },
+    #[since(V4)]
+    45 => DeletedName { id, checksum },
 });
 
 /// An error decoding a metadata record.

@@ -238,8 +238,11 @@ fn an_import_keeps_every_id_and_catches_up() {
     assert_eq!(target.content(), before);
 }
 
-/// Serves fixed responses by path, without the query. Returns the URL, and a channel with the head of each request.
-fn fake_registry(responses: BTreeMap<String, Value>) -> (String, mpsc::Receiver<String>) {
+/// Serves the result of `respond` for the path and the `offset` of each request. Returns the URL, and a channel with
+/// the head of each request.
+fn fake_registry(
+    mut respond: impl FnMut(&str, usize) -> Option<Value> + Send + 'static,
+) -> (String, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
     let url = format!("http://{}", listener.local_addr().expect("the socket has an address"));
     let (sender, receiver) = mpsc::channel();
@@ -247,9 +250,11 @@ fn fake_registry(responses: BTreeMap<String, Value>) -> (String, mpsc::Receiver<
         for mut stream in listener.incoming().flatten() {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let head = Vec::from_iter(lines.take_while(|line| !line.is_empty())).join("\n");
-            let response = responses.get(head.split([' ', '?']).nth(1).unwrap_or_default());
+            let mut parts = head.split(' ').nth(1).unwrap_or_default().split(['?', '&']);
+            let path = parts.next().unwrap_or_default();
+            let response = respond(path, parts.find_map(|it| it.strip_prefix("offset=")?.parse().ok()).unwrap_or(0));
             let status = if response.is_some() { "200 OK" } else { "404 Not Found" };
-            let body = response.map_or(r#"{"error_code":40401,"message":"absent"}"#.to_owned(), Value::to_string);
+            let body = response.map_or(r#"{"error_code":40401,"message":"absent"}"#.to_owned(), |it| it.to_string());
             sender.send(head).ok();
             write!(stream, "HTTP/1.1 {status}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}", body.len())
                 .ok();
@@ -275,7 +280,7 @@ fn an_import_reports_what_it_cannot_copy_and_only_reads_the_source() {
         responses.insert(format!("/subjects/{subject}/versions"), json!([1]));
         responses.insert(format!("/subjects/{subject}/versions/1"), version);
     }
-    let (url, requests) = fake_registry(responses);
+    let (url, requests) = fake_registry(move |path, _| responses.get(path).cloned());
     let target = Node::start("schema-import-problems");
     write_file(&target.folder, "client.properties", "basic.auth.user.info=target:secret\n");
     write_file(&target.folder, "password", "other\n");
@@ -295,4 +300,33 @@ fn an_import_reports_what_it_cannot_copy_and_only_reads_the_source() {
     target.cli.run(&format!("schema import --from {url} --dry-run --command-config {}", config.display()));
     let heads = Vec::from_iter(requests.try_iter());
     assert!(!heads.is_empty() && heads.iter().all(|head| !head.to_lowercase().contains("authorization")), "{heads:?}");
+}
+
+#[test]
+fn an_import_reads_every_page_of_every_list() {
+    let page = |items: &[Value], offset| Some(Value::from_iter(items.iter().skip(offset).take(2).cloned()));
+    let mut subjects = Vec::from(["0-deleted", "a", "b", "c", "d"].map(Value::from));
+    let (url, _) = fake_registry(move |path, offset| match Vec::from_iter(path.split('/').skip(1))[..] {
+        ["subjects"] => {
+            let response = page(&subjects, offset);
+            // A permanent deletion after the first page moves every later subject forward.
+            subjects.retain(|subject| subject != "0-deleted");
+            response
+        }
+        ["contexts"] => page(&[".", ".a", ".b"].map(Value::from), offset),
+        ["subjects", _, "versions"] => page(&[1, 2, 3].map(Value::from), offset),
+        ["subjects", subject, "versions", version] => {
+            let id = 10 * u32::from(subject.as_bytes()[0]) + version.parse::<u32>().ok()?;
+            Some(json!({ "id": id, "schema": json!({ "type": "fixed", "name": "f", "size": id }).to_string() }))
+        }
+        _ => None,
+    });
+    let target = Node::start("schema-import-pages");
+    let report = target.cli.run(&format!("schema import --from {url} --json")).expect_status(3).json();
+    assert_eq!([&report["subjects"], &report["copied_versions"], &report["deleted_versions"]], [4, 12, 0], "{report}");
+    assert_eq!(report["problems"], json!([".a", ".b"].map(|it| format!("context {it}: Corelog has no contexts"))));
+    assert_eq!(target.cli.json("schema get d")["id"], 1_003);
+
+    let (endless, _) = fake_registry(|_, offset| Some((offset..offset + 100_000).map(|it| it.to_string()).collect()));
+    target.cli.fails(&format!("schema import --from {endless}"), 1, "/subjects is too long");
 }

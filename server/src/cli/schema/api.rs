@@ -1,6 +1,6 @@
 //! The resources of Confluent's REST API, and reads of them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
@@ -13,6 +13,9 @@ use crate::registry::client::{Limits, RegistryClient, RegistryError, escape};
 /// The largest response that is read. A page of [`PAGE_SIZE`] schemas fits.
 const MAX_RESPONSE_BYTES: usize = 128 << 20;
 const PAGE_SIZE: usize = 100;
+/// The most requests and the most entries for one list, which can also have [`MAX_RESPONSE_BYTES`] in all.
+const MAX_PAGES: usize = 10_000;
+const MAX_ENTRIES: usize = 1_000_000;
 /// The statuses of a registry that limits its rate, or that has no leader for the moment.
 const TRANSIENT_STATUSES: [u16; 4] = [429, 502, 503, 504];
 
@@ -126,21 +129,58 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Returns all entries of a list. A registry may cut a list without saying so, as Confluent's does at 20,000
+    /// subjects, so the list ends only with a page that has nothing new. That also ends the list of a registry that
+    /// ignores `offset`.
+    ///
+    /// Each page begins with the last entry of the page before. If another entry comes first, a deletion has moved
+    /// unread entries to an earlier page, and the list is read again.
+    pub(super) fn list<T: DeserializeOwned + Ord + ToString>(self, path: &str) -> RegistryResult<BTreeSet<T>> {
+        let separator = if path.contains('?') { '&' } else { '?' };
+        let mut all = BTreeSet::new();
+        let mut offset = 0;
+        let mut overlaps = false;
+        let mut bytes = 0;
+        for _ in 0..MAX_PAGES {
+            let page: Vec<T> =
+                if offset == 0 { self.get(path)? } else { self.get(&format!("{path}{separator}offset={offset}"))? };
+            if overlaps && !page.first().is_some_and(|first| all.contains(first)) {
+                all.clear();
+                offset = 0;
+                overlaps = false;
+                continue;
+            }
+            if page.iter().all(|entry| all.contains(entry)) {
+                return Ok(all);
+            }
+            overlaps = page.len() > 1;
+            offset += page.len() - usize::from(overlaps);
+            bytes += page.iter().map(|entry| entry.to_string().len()).sum::<usize>();
+            if bytes > MAX_RESPONSE_BYTES || offset > MAX_ENTRIES {
+                break;
+            }
+            all.extend(page);
+        }
+        let resource = path.split('?').next().unwrap_or(path);
+        Err(format!("The list {}{resource} is too long, or keeps changing", self.client.url()).into())
+    }
+
     /// Returns the sorted names of the subjects that begin with `prefix`.
     pub(super) fn subjects(self, prefix: &str, with_deleted: bool) -> RegistryResult<Vec<String>> {
-        let mut names: Vec<String> = self.get(&format!("/subjects?deleted={with_deleted}{}", prefix_query(prefix)))?;
-        names.retain(|name| name.starts_with(prefix));
-        names.sort();
-        names.dedup();
-        Ok(names)
+        let names = self.list::<String>(&format!("/subjects?deleted={with_deleted}{}", prefix_query(prefix)))?;
+        Ok(names.into_iter().filter(|name| name.starts_with(prefix)).collect())
     }
 
     /// Returns the latest versions of the first `count` subjects that begin with `prefix`, without their texts.
     pub(super) fn latest_versions(self, prefix: &str, count: usize) -> RegistryResult<BTreeMap<String, Schema>> {
         let mut latest = BTreeMap::new();
-        for offset in (0..count).step_by(PAGE_SIZE) {
+        let mut offset = 0;
+        while offset < count {
             let path = format!("/schemas?latestOnly=true&offset={offset}&limit={PAGE_SIZE}{}", prefix_query(prefix));
-            for schema in self.get::<Vec<Schema>>(&path)? {
+            let page: Vec<Schema> = self.get(&path)?;
+            // A registry can have a lower limit for a page.
+            offset += if page.is_empty() { PAGE_SIZE } else { page.len() };
+            for schema in page {
                 latest.insert(schema.subject.clone().unwrap_or_default(), Schema { schema: String::new(), ..schema });
             }
         }
@@ -151,8 +191,8 @@ impl<'a> Reader<'a> {
     pub(super) fn versions(self, subject: &str) -> RegistryResult<BTreeMap<i32, bool>> {
         let path = format!("{}/versions", subject_path(subject));
         // In this order, a version that is registered between the requests does not seem to be deleted.
-        let all: Vec<i32> = self.get(&format!("{path}?deleted=true"))?;
-        let live: Vec<i32> = optional(self.get(&path))?.unwrap_or_default();
+        let all = self.list::<i32>(&format!("{path}?deleted=true"))?;
+        let live = optional(self.list::<i32>(&path))?.unwrap_or_default();
         Ok(all.into_iter().map(|it| (it, true)).chain(live.into_iter().map(|it| (it, false))).collect())
     }
 

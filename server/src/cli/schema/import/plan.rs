@@ -147,8 +147,8 @@ fn is_same(target: &RegistryClient, reader: Reader<'_>, version: &Version, found
     if body == found.body() {
         return Ok(true);
     }
-    let subjects: Vec<String> =
-        unless_refused(reader.get(&format!("/schemas/ids/{}/subjects?deleted=true", version.id)))?;
+    let subjects =
+        unless_refused(reader.list::<String>(&format!("/schemas/ids/{}/subjects?deleted=true", version.id)))?;
     let Some(subject) = subjects.iter().find(|it| **it == version.subject).or(subjects.first()) else {
         return Ok(false);
     };

@@ -61,7 +61,7 @@ impl Snapshot {
         let mut snapshot = Snapshot::default();
         let names = source.subjects("", true)?;
         // Older registries have no contexts, and others have them but list only the default context's subjects.
-        let mut contexts: BTreeSet<String> = match source.get("/contexts") {
+        let mut contexts: BTreeSet<String> = match source.list("/contexts") {
             Err(error) if error.status.is_some_and(|status| status < 500 || status == 501) => BTreeSet::new(),
             contexts => contexts?,
         };

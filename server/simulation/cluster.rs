@@ -145,6 +145,7 @@ impl SourceConfigs for MirrorSource {
         Ok(SourceConfig {
             bootstrap: self.0.iter().map(|address| (address.ip().to_string(), address.port())).collect(),
             security: Arc::new(engine_client::security::Security { tls: None, credentials: None }),
+            refusal_beyond_loopback: None,
         })
     }
 }

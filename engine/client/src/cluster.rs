@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use engine_runtime::io::{Io, Stream};
 
 use super::error::{retriable, within};
@@ -44,8 +44,12 @@ impl Broker {
     }
 
     /// Connects to any address of the name, with IPv4 first. If all fail, the error is that of the first.
-    pub(crate) async fn connect(&self, io: &Io) -> Result<(Stream, SocketAddr)> {
+    pub(crate) async fn connect(&self, io: &Io, cluster: &Cluster) -> Result<(Stream, SocketAddr)> {
         let mut addresses = self.resolve(io).await?;
+        if let Some(refusal) = cluster.refusal_beyond_loopback {
+            addresses.retain(|address| address.ip().to_canonical().is_loopback());
+            ensure!(!addresses.is_empty(), refusal);
+        }
         let count = addresses.len();
         if count > 1 {
             // A caller with a short timeout must not meet the same dead address in every attempt.
@@ -83,6 +87,8 @@ pub struct Cluster {
     pub security: Arc<Security>,
     /// How long an operation may take, including its retries.
     pub timeout: Duration,
+    /// If set, connections go only to loopback addresses, and this is the error for a broker without one.
+    pub refusal_beyond_loopback: Option<&'static str>,
 }
 
 #[derive(Default)]
@@ -96,7 +102,7 @@ pub(crate) struct Discovered {
 impl Cluster {
     /// Describes a cluster, without contacting it.
     pub fn new(bootstrap: BTreeSet<Broker>, security: Arc<Security>, timeout: Duration) -> Cluster {
-        Cluster { bootstrap, discovered: Arc::default(), security, timeout }
+        Cluster { bootstrap, discovered: Arc::default(), security, timeout, refusal_beyond_loopback: None }
     }
 
     pub(crate) fn discovered(&self) -> MutexGuard<'_, Discovered> {

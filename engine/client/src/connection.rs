@@ -188,7 +188,7 @@ impl Connection {
     /// Connects and logs in, without retries. Uses the security settings and the timeout of `cluster`.
     pub async fn open(io: &Io, broker: &Broker, cluster: &Cluster, client_id: &'static str) -> Result<Connection> {
         let open = async {
-            let (stream, address) = broker.connect(io).await?;
+            let (stream, address) = broker.connect(io, cluster).await?;
             let stream = cluster.security.encrypt(stream, &broker.host).await.context("the TLS handshake failed")?;
             let buffer = BytesMut::with_capacity(READ_BYTES);
             let mut connection = Connection {

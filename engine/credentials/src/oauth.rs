@@ -69,6 +69,11 @@ impl TokenSource {
         })
     }
 
+    /// Returns true if the client secret travels to the provider without TLS, and beyond loopback.
+    pub fn is_insecure(&self) -> bool {
+        self.url.scheme() == "http" && !http::is_local(&self.url)
+    }
+
     /// Returns the client's first SASL message.
     ///
     /// # Errors

@@ -64,6 +64,8 @@ pub struct SourceConfig {
     pub bootstrap: Vec<(String, u16)>,
     /// The TLS and SASL settings.
     pub security: Arc<Security>,
+    /// See [`engine_client::Cluster::refusal_beyond_loopback`].
+    pub refusal_beyond_loopback: Option<&'static str>,
 }
 
 /// Gives a broker the settings for the sources of mirrors (M1).

@@ -247,7 +247,8 @@ impl Source {
         self.mirroring.memory.grow(&mut charge, CONNECTION_BYTES, "brokers")?;
         let open = async {
             let broker = Broker::new(&address.host, address.port);
-            let cluster = Cluster::new(BTreeSet::new(), config.security.clone(), TIMEOUT);
+            let mut cluster = Cluster::new(BTreeSet::new(), config.security.clone(), TIMEOUT);
+            cluster.refusal_beyond_loopback = config.refusal_beyond_loopback;
             let inner = Box::pin(Connection::open(io, &broker, &cluster, CLIENT_ID)).await?;
             let mut connection = SourceConnection {
                 mirroring: self.mirroring.clone(),

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use credentials::http::is_local;
 use credentials::stores::read_file;
 use reqwest::Url;
 
@@ -35,6 +36,26 @@ pub struct ExternalRegistryConfig {
     pub password_file: Option<PathBuf>,
     /// The PEM file with the trusted certificates. `None` selects the system's CAs.
     pub ca: Option<PathBuf>,
+}
+
+impl ExternalRegistryConfig {
+    /// Applies the rule of the listeners to the password.
+    ///
+    /// # Errors
+    /// If the password would leave this machine without TLS, unless `is_insecure`.
+    pub fn check_exposure(&self, is_insecure: bool) -> Result<(), String> {
+        let mut urls = self.url.split(',').filter_map(|text| Url::parse(text.trim()).ok());
+        if self.user.is_none() || !urls.any(|url| url.scheme() == "http" && !is_local(&url)) {
+            return Ok(());
+        }
+        let danger = "An eavesdropper can read the password of --schema-registry-user, because --schema-registry-url \
+                      does not use TLS. Use an https URL";
+        if !is_insecure {
+            return Err(format!("{danger}, or accept the risk with --insecure."));
+        }
+        tracing::warn!("--insecure: {danger}");
+        Ok(())
+    }
 }
 
 impl ExternalRegistryFlags {

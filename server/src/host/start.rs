@@ -159,8 +159,10 @@ fn read_files(settings: &Settings, config: NodeConfig) -> Result<CheckedNode, St
     let mut security = Security::new(&settings.listeners, &config.settings.static_configs, flags)?;
     settings.cluster.iter().try_for_each(|cluster| security.configure_cluster(cluster, flags))?;
     settings.http.iter().try_for_each(|http| security.check_http(http.address, flags))?;
+    settings.console.external_registry.iter().try_for_each(|registry| registry.check_exposure(flags.is_insecure))?;
     let mirror_dir = settings.mirror_dir.as_deref().filter(|_| settings.is_broker);
-    Ok(CheckedNode { config, security, mirror_sources: mirror_dir.map(MirrorDir::open).transpose()? })
+    let mirror_sources = mirror_dir.map(|dir| MirrorDir::open(dir, flags.is_insecure)).transpose()?;
+    Ok(CheckedNode { config, security, mirror_sources })
 }
 
 /// Judges a budget of `bytes` for `serving` cores. Only a value of `--memory` can fail against the limits, because the

@@ -172,6 +172,49 @@ fn bad_input_is_explained_and_reveals_no_secret() {
     }
 }
 
+/// Linux connects 0.0.0.0 to this machine, but it is no loopback address. It stands for a remote one here.
+#[test]
+fn a_reusable_secret_leaves_loopback_only_with_tls_or_insecure() {
+    let folder = Folder::new("mirror-exposed-source");
+    write_file(&folder, "users", "copier=hunter2\n");
+    write_file(&folder, "token", "hunter2\n");
+    let plain = "listener.name.sasl_plaintext.plain.sasl.jaas.config=PlainLoginModule required user_copier=hunter2;";
+    write_file(&folder, "server.properties", &format!("sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-512\n{plain}\n"));
+    let flags = "--listen SASL_PLAINTEXT://127.0.0.1:0 --scram-users users --config server.properties";
+    let source = start(&folder, flags).expect("the broker starts");
+    let local = format!("localhost:{}", source.address.port());
+    let remote = format!("0.0.0.0:{}", source.address.port());
+    let login = |mechanism: &str, more: &str| {
+        let jaas = "sasl.jaas.config=LoginModule required username=copier password=hunter2 clientId=a clientSecret=b;";
+        format!("security.protocol=SASL_PLAINTEXT\nsasl.mechanism={mechanism}\n{jaas}\n{more}")
+    };
+    let oauth = |url: &str| login("OAUTHBEARER", &format!("sasl.oauthbearer.token.endpoint.url={url}"));
+    let create = |site: &Site, address: &str, settings: String| {
+        site.write_source("m", address, &settings);
+        site.cli.run("mirror create m --topics .* --dry-run")
+    };
+
+    let site = Site::start("mirror-exposed", "");
+    for settings in [login("PLAIN", ""), oauth(&format!("file://{}", folder.path("token").display()))] {
+        assert_has(&create(&site, &remote, settings).expect_status(1).stderr, &[&remote, "SASL_SSL", "--insecure"]);
+    }
+    assert_has(&create(&site, &local, oauth(&format!("http://{remote}"))).expect_status(1).stderr, &["https URL"]);
+    create(&site, &local, login("PLAIN", "")).expect_status(0);
+    create(&site, &remote, login("SCRAM-SHA-512", "")).expect_status(0);
+    site.broker.stop();
+
+    let registry = format!(
+        "--schema-registry-url http://{remote} --schema-registry-user a --schema-registry-password-file {}",
+        folder.path("token").display()
+    );
+    let refusal = start(&site.folder, &format!("--listen 127.0.0.1:0 {registry}")).err().expect("it does not start");
+    assert_has(&refusal, &["--schema-registry-user", "--insecure"]);
+
+    let site = Site::start("mirror-exposed-insecure", &format!("--insecure {registry}"));
+    create(&site, &remote, login("PLAIN", "")).expect_status(0);
+    site.broker.await_log("--insecure: a mirror sends its password");
+}
+
 #[test]
 fn a_mirror_serves_the_schemas_of_its_source_and_reuses_no_id_after_a_failover() {
     use crate::schema_registry::{record_schema, register, registry_of, try_register};

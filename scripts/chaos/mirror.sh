@@ -18,6 +18,8 @@
 #     procedures       the steps of migration.md from three Kafka brokers with TLS and SCRAM, then the failover and the
 #                      fail-back of disaster-recovery.md. Each stage must keep the records, offsets and topic configs
 #     killed-promotions  promotions into three nodes. A random node is killed at a random moment of each
+#     quota            a backlog and live records share a quota of Kafka. The case prints both rates. A quota that is
+#                      too small for one batch must be a problem in the status
 # The last line is "N passed, N failed". The logs of a failed case are kept.
 #   BROKER        the binary under test (builds and uses the release build)
 #   BROKER_0_1_0  the binary of release 0.1.0 (built once from this repository's history)

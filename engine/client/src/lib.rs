@@ -13,6 +13,7 @@ mod coordinator;
 pub mod error;
 pub mod group;
 pub mod metadata;
+pub mod quota;
 pub mod sasl;
 pub mod scram;
 pub mod security;

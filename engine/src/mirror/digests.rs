@@ -9,6 +9,7 @@ use anyhow::{Context, Result, anyhow, bail, ensure};
 use bytes::Bytes;
 use engine_client::error::check;
 use engine_client::metadata::EARLIEST;
+use engine_client::quota::QuotaLimit;
 use engine_runtime::io::Io;
 use engine_storage::log::PartitionId;
 use engine_storage::shard::message::{Read, ReadFrom};
@@ -80,13 +81,16 @@ pub(super) async fn read(
     let largest_plain_bytes = MAX_PLAIN_BYTES.min(budget.allowance().max_bytes() / 4);
     // Most batches need no permit, of which only a few can exist at once.
     let mut max_plain_bytes = largest_plain_bytes.min(budget.oversized_bytes() / 2);
+    let mut quota_limit = QuotaLimit::default();
     loop {
         let offset = digests.next_offset;
         let mut pause = RETRY_DELAY;
         let (part, frame, charge) = match &mut remote {
             Some(connection) => {
+                let max_bytes = rate.read_bytes().min(quota_limit.bytes());
                 let (part, throttle, frame) =
-                    read_source(connection, request, request.of_records, offset, rate.read_bytes()).await?;
+                    read_source(connection, request, request.of_records, offset, max_bytes).await?;
+                quota_limit.on_response(max_bytes, frame.bytes.len(), throttle);
                 pause = throttle.clamp(RETRY_DELAY, MAX_STALLED_DURATION);
                 (part, Some(frame), None)
             }
@@ -168,7 +172,7 @@ async fn find_gap_end(connection: &mut SourceConnection, request: &DigestRequest
     Ok(first.map_or(offset, |batch| batch.base_offset().max(offset)))
 }
 
-/// Also returns the source's throttle time. A throttled response can have no part.
+/// Also returns the source's throttle time. There is no part if the source has withheld the records.
 async fn read_source(
     connection: &mut SourceConnection,
     request: &DigestRequest,
@@ -203,7 +207,8 @@ async fn read_source(
             aborted: aborted.collect(),
             records: it.records.iter().flat_map(|it| it.slices()).map(|bytes| frame.bytes.slice_ref(bytes)).collect(),
         };
-        Ok((Some(part), throttle))
+        let is_withheld = !throttle.is_zero() && offset < part.end && part.records.iter().all(Bytes::is_empty);
+        Ok((if is_withheld { None } else { Some(part) }, throttle))
     })?;
     Ok((part, throttle, frame))
 }

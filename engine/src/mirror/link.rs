@@ -15,6 +15,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use engine_client::error::check;
 use engine_client::metadata::{EARLIEST, LATEST};
+use engine_client::quota::QuotaLimit;
 use engine_metadata::metadata::features;
 use engine_metadata::metadata::mirrors::{Position, Stop};
 use engine_runtime::io::{BYTES_PER_COST, Class, Instant, Io, SharedRateLimiter, YieldBudget};
@@ -39,6 +40,8 @@ const MAX_WAIT: Duration = Duration::from_millis(500);
 const MIN_WAIT: Duration = Duration::from_millis(10);
 /// How long a fetch waits for the commit of earlier responses. A failed follower then only slows the link down.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The shortest pause after a throttle. A small fetch gets a few milliseconds, although the quota stays used up.
+const MIN_THROTTLE: Duration = Duration::from_millis(100);
 /// The longest throttle time of the source that is obeyed at once.
 const MAX_THROTTLE: Duration = Duration::from_secs(30);
 /// How long a partition may be behind before it moves to the lane for backlogs.
@@ -94,6 +97,7 @@ pub(super) struct Link {
     timers: BTreeMap<Key, Instant>,
     next_timer: Option<Instant>,
     session: FetchSession,
+    quota_limit: QuotaLimit,
     /// When the last Fetch that has been processed was sent.
     fetched_at: Rc<Cell<Instant>>,
     /// The log ends after the last response.
@@ -118,6 +122,7 @@ impl Link {
             timers: BTreeMap::new(),
             next_timer: None,
             session: FetchSession::default(),
+            quota_limit: QuotaLimit::default(),
             fetched_at: Rc::default(),
             uncommitted: Vec::new(),
             seen_cancellations: 0,
@@ -376,10 +381,12 @@ impl Link {
         let copier = self.copier.clone();
         let by_rate = copier.rate.get().map_or(usize::MAX, |rate| (rate as usize / 10).max(MIN_FETCH_BYTES));
         let max_bytes = copier.mirroring.memory.fetch_bytes().min(by_rate).min(copier.fetch_size.bytes());
+        let max_bytes = max_bytes.min(self.quota_limit.bytes());
         let sent_at = self.io.now();
         let response = self.session.fetch(connection, version, max_bytes, wait).await;
         let response = response.inspect_err(|_| copier.fetch_size.on_failure())?;
         copier.fetch_size.on_response(response.frame.bytes.len(), response.frame.transfer_time);
+        self.quota_limit.on_response(max_bytes, response.frame.bytes.len(), response.throttle);
         let is_corelog = connection.is_corelog();
         let earlier = std::mem::take(&mut self.uncommitted);
         let mut is_busy = false;
@@ -394,7 +401,10 @@ impl Link {
             self.fetched_at.set(sent_at);
         }
         let bytes: usize = response.partitions.iter().map(|it| it.records.len()).sum();
-        let throttle = response.throttle.min(MAX_THROTTLE);
+        let throttle = match response.throttle {
+            Duration::ZERO => Duration::ZERO,
+            throttle => throttle.clamp(MIN_THROTTLE, MAX_THROTTLE),
+        };
         drop(response);
         // A source that responds at once without progress must not keep the core busy.
         let pause = if self.uncommitted.is_empty() { MIN_WAIT } else { Duration::ZERO };
@@ -440,6 +450,11 @@ impl Link {
             if log.committed_end == log.end {
                 partition.propose(&mirroring, position);
                 partition.failures = 0;
+            }
+            // A request without an epoch also succeeds after an election, which only the epoch of a batch shows (M10).
+            if partition.copy.source_epoch() < 0 {
+                partition.copy.restart(-1);
+                partition.report.checked_epoch.set(None);
             }
             return Err(Interruption::Waiting);
         }

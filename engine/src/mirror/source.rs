@@ -47,6 +47,9 @@ const MAX_NAME_BYTES: usize = 255;
 const MAX_PROBLEM_BYTES: usize = 400;
 /// The most entries of [`Fallbacks::brokers`].
 const MAX_FALLBACKS: usize = 8;
+/// The first version of Metadata whose leader epochs are current. Kafka before 2.4 does not update them during a
+/// reassignment, and then rejects every request that names them.
+const RELIABLE_EPOCHS_VERSION: i16 = 9;
 /// The most topics that one Metadata request names.
 const MAX_TOPICS_PER_REQUEST: usize = 500;
 
@@ -97,10 +100,12 @@ pub(super) struct TopicMetadata {
     pub replication_factor: i16,
     /// By partition index. Never empty.
     pub leaders: Vec<Leader>,
+    /// The leader epochs as reported, by partition index. They can be outdated where `leaders` has −1.
+    pub reported_epochs: Vec<i32>,
 }
 
 impl TopicMetadata {
-    fn new(topic: &MetadataResponseTopic<'_>) -> Result<TopicMetadata, i16> {
+    fn new(topic: &MetadataResponseTopic<'_>, version: i16) -> Result<TopicMetadata, i16> {
         let mut leaders = vec![None; topic.partitions.len()];
         for partition in &topic.partitions {
             let slot = usize::try_from(partition.partition_index).ok().and_then(|index| leaders.get_mut(index));
@@ -110,8 +115,13 @@ impl TopicMetadata {
         match leaders.into_iter().collect::<Option<Vec<_>>>().filter(|leaders| !leaders.is_empty()) {
             _ if topic.error_code != 0 => Err(topic.error_code),
             None => Err(ErrorCode::LeaderNotAvailable.code()),
-            Some(leaders) => {
-                Ok(TopicMetadata { id: topic.topic_id, replication_factor: replicas.clamp(1, 1_000) as i16, leaders })
+            Some(mut leaders) => {
+                let reported_epochs = leaders.iter().map(|(_, epoch)| *epoch).collect();
+                if version < RELIABLE_EPOCHS_VERSION {
+                    leaders.iter_mut().for_each(|(_, epoch)| *epoch = -1);
+                }
+                let replication_factor = replicas.clamp(1, 1_000) as i16;
+                Ok(TopicMetadata { id: topic.topic_id, replication_factor, leaders, reported_epochs })
             }
         }
     }
@@ -388,8 +398,9 @@ impl SourceConnection {
         topics: Option<Vec<MetadataRequestTopic<'static>>>,
         selects: &mut dyn FnMut(&str) -> bool,
     ) -> Result<()> {
+        let version = self.version(ApiKey::Metadata)?;
         // Older versions cannot forbid the creation of a topic.
-        let is_recent = self.version(ApiKey::Metadata)? >= 4 && self.version(ApiKey::DescribeConfigs).is_ok();
+        let is_recent = version >= 4 && self.version(ApiKey::DescribeConfigs).is_ok();
         ensure!(is_recent, "the source is older than Kafka 1.1");
         let mirroring = self.mirroring.clone();
         let request = MetadataRequest { topics, allow_auto_topic_creation: false, ..Default::default() };
@@ -409,9 +420,9 @@ impl SourceConnection {
                 let name = topic.name.as_deref().unwrap_or_default();
                 let is_internal = engine_metadata::metadata::is_internal(name) || name == REMOTE_LOG_METADATA;
                 if check_name(name).is_ok() && !is_internal && selects(name) {
-                    let bytes = METADATA_ENTRY_BYTES + name.len() + topic.partitions.len() * size_of::<Leader>();
+                    let bytes = METADATA_ENTRY_BYTES + name.len() + topic.partitions.len() * size_of::<(Leader, i32)>();
                     mirroring.memory.grow(&mut metadata.charge, bytes, "topics")?;
-                    metadata.topics.insert(name.to_owned(), TopicMetadata::new(topic));
+                    metadata.topics.insert(name.to_owned(), TopicMetadata::new(topic, version));
                 }
             }
             Ok(())

@@ -38,6 +38,7 @@ from killed_promotions import killed_promotions
 from open_transactions import end_open_transactions
 from procedures import procedures
 from promoted import promoted, promoted_by_0_1_0
+from quota import quota
 
 # In the order of their numbers in a batch's attributes.
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
@@ -545,6 +546,7 @@ CASES = {
     "promoted-by-0.1.0": promoted_by_0_1_0,
     "procedures": procedures,
     "killed-promotions": killed_promotions,
+    "quota": quota,
 }
 
 

@@ -242,7 +242,7 @@ class Corelog(LabCluster):
     Node 1 advertises `proxy` for SASL_SSL, and `plaintext_proxy` for PLAINTEXT.
     """
 
-    def __init__(self, lab, size=3, name="corelog", proxy=None, plaintext_proxy=None, binary=BINARY):
+    def __init__(self, lab, size=3, name="corelog", proxy=None, plaintext_proxy=None, binary=BINARY, memory="512MiB"):
         super().__init__(lab, name, size, binary)
         self.mirror_dir = lab.work / f"{name}-mirrors"
         self.mirror_dir.mkdir()
@@ -254,7 +254,7 @@ class Corelog(LabCluster):
         settings = [*SETTINGS, f"default.replication.factor={size}", f"min.insync.replicas={size // 2 + 1}"]
         for node, port in self.ports.items():
             command = [binary, "--data-dir", lab.work / f"{name}-{node}", "--mirror-dir", self.mirror_dir]
-            command += ["--http=off", "--memory=512MiB", "--journal=64MiB", "--shards=2", "--audit-log=off"]
+            command += ["--http=off", f"--memory={memory}", "--journal=64MiB", "--shards=2", "--audit-log=off"]
             command += [f"--listen=PLAINTEXT://127.0.0.1:{port}", "--scram-users", users]
             command += [f"--listen=SASL_SSL://127.0.0.1:{self.secure_ports[node]}", "--tls-cert", lab.certificate]
             command += [f"--set={setting}" for setting in settings]

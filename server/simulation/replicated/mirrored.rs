@@ -5,9 +5,11 @@ pub(crate) mod disasters;
 mod faults;
 pub(crate) mod hostile;
 mod obstacles;
+mod old_kafka;
 mod pair;
+mod quota;
 mod redpanda;
-mod relay;
+pub(crate) mod relay;
 pub(crate) mod scenarios;
 
 use std::sync::Arc;

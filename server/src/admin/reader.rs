@@ -5,6 +5,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use engine_client::quota::QuotaLimit;
 use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
 use wire::protocol::{ApiKey, ErrorCode};
 use wire::record::control::parse_marker;
@@ -22,6 +23,8 @@ use super::routing::{Results, omitted};
 /// How long a broker holds a fetch when the previous one found no records.
 const IDLE_WAIT_MS: i32 = 250;
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a quota may withhold all records, unless the client's timeout is longer. It covers several quota windows.
+const MAX_THROTTLED_TIME: Duration = Duration::from_mins(1);
 /// The interval at which a reader without an end looks for added partitions.
 const NEW_PARTITION_INTERVAL: Duration = Duration::from_secs(3);
 /// The limit for one decompressed batch.
@@ -82,6 +85,10 @@ pub(crate) struct RecordReader<'a> {
     failing_since: BTreeMap<TopicPartition, Instant>,
     /// `None` if the caller assigns the partitions.
     next_partition_check: Option<Instant>,
+    /// One limit serves all leaders, because each poll waits for all of them.
+    quota_limit: QuotaLimit,
+    /// Since when every poll has been throttled and without records.
+    throttled_since: Option<Instant>,
     polls: usize,
     is_idle: bool,
 }
@@ -99,14 +106,16 @@ struct Fetched {
     /// The first offset and the producer id of each aborted transaction that overlaps the batches.
     aborted: BTreeSet<(i64, i64)>,
     readable_end: i64,
+    /// The throttle time of the whole response.
+    throttle: Duration,
 }
 
 impl Fetched {
-    fn new(data: &PartitionData<'_>, is_read_committed: bool) -> Fetched {
+    fn new(data: &PartitionData<'_>, is_read_committed: bool, throttle: Duration) -> Fetched {
         let slices: Vec<&[u8]> = data.records.iter().flat_map(|records| records.slices()).collect();
         let aborted = data.aborted_transactions.iter().flatten().map(|it| (it.first_offset, it.producer_id));
         let readable_end = if is_read_committed { data.last_stable_offset } else { data.high_watermark };
-        Fetched { batches: slices.concat(), aborted: aborted.collect(), readable_end }
+        Fetched { batches: slices.concat(), aborted: aborted.collect(), readable_end, throttle }
     }
 }
 
@@ -201,6 +210,8 @@ impl<'a> RecordReader<'a> {
             readable_ends: BTreeMap::new(),
             failing_since: BTreeMap::new(),
             next_partition_check: Some(now()),
+            quota_limit: QuotaLimit::default(),
+            throttled_since: None,
             polls: 0,
             is_idle: false,
         }
@@ -322,10 +333,12 @@ impl<'a> RecordReader<'a> {
         let mut decoder = BatchDecoder::new(&self.options.filter, max_bytes.max(1), &reserve);
         decoder.record_decoder = self.options.decoder.as_deref();
         (self.polls, self.is_idle) = (self.polls + 1, true);
+        let mut throttle = Duration::ZERO;
         for (key, result) in fetched {
             match result {
                 Ok(fetched) => {
                     self.failing_since.remove(&key);
+                    throttle = throttle.max(fetched.throttle);
                     self.is_idle &= fetched.batches.is_empty();
                     polled.fetched_bytes += fetched.batches.len();
                     self.readable_ends.insert(key.clone(), fetched.readable_end);
@@ -342,6 +355,7 @@ impl<'a> RecordReader<'a> {
         if decoder.has_framed_records {
             self.decode_records(&mut polled, max_bytes)?;
         }
+        self.follow_quota(fetch_bytes as usize, polled.fetched_bytes, throttle)?;
         self.recover(failures, &mut polled)?;
         // A reader whose first offset was beyond the end of a partition has begun at that end.
         if let (Position::Offset(first), Some(_)) = (self.options.from, self.next_partition_check) {
@@ -357,6 +371,22 @@ impl<'a> RecordReader<'a> {
         }
         self.remaining.retain(|_, range| !range.is_empty());
         Ok(polled)
+    }
+
+    /// Adapts the next fetches to a poll that has `received` bytes, and could have had `max_bytes` without a quota.
+    fn follow_quota(&mut self, max_bytes: usize, received: usize, throttle: Duration) -> AdminResult<()> {
+        self.quota_limit.on_response(max_bytes.min(self.quota_limit.bytes()), received, throttle);
+        if throttle.is_zero() || received > 0 {
+            self.throttled_since = None;
+            return Ok(());
+        }
+        if now() >= *self.throttled_since.get_or_insert_with(now) + self.admin.timeout().max(MAX_THROTTLED_TIME) {
+            let message = "A quota keeps withholding all records. Raise this client's consumer_byte_rate, so that the \
+                           largest batch fits into ten seconds of it";
+            return Err(AdminError::new(ErrorKind::Other, message));
+        }
+        sleep(RETRY_DELAY);
+        Ok(())
     }
 
     /// Decodes and filters the polled records. Those beyond the limits of decoding are left for the next poll.
@@ -403,22 +433,24 @@ impl<'a> RecordReader<'a> {
         let request = FetchRequest {
             max_wait_ms: if self.is_idle { IDLE_WAIT_MS.min(self.admin.timeout_ms() / 2) } else { 0 },
             min_bytes: 1,
-            max_bytes,
+            max_bytes: self.quota_limit.bytes().min(max_bytes as usize) as i32,
             isolation_level: self.options.is_read_committed.into(),
             topics,
             ..Default::default()
         };
         self.admin.read(Target::Broker(leader), &request, 12..=16, |response| {
             check_error(response.error_code, None)?;
+            let throttle = Duration::from_millis(response.throttle_time_ms.max(0) as u64);
             // A broker that throttles the client responds without partitions.
-            let mut results: BTreeMap<_, _> = keys.iter().map(|key| (key.clone(), Ok(Fetched::default()))).collect();
+            let mut results: BTreeMap<_, _> =
+                keys.iter().map(|key| (key.clone(), Ok(Fetched { throttle, ..Fetched::default() }))).collect();
             for topic in &response.responses {
                 // From version 13 on, a response has the topic's id in place of its name.
                 let is_named = |it: &&TopicInfo| it.name == *topic.topic || it.id == topic.topic_id;
                 let name = &self.topics().find(is_named).ok_or_else(omitted)?.name;
                 results.extend(topic.partitions.iter().map(|it| {
                     let checked = check_resource(ApiKey::Fetch, name, it.error_code, None);
-                    let fetched = checked.map(|()| Fetched::new(it, self.options.is_read_committed));
+                    let fetched = checked.map(|()| Fetched::new(it, self.options.is_read_committed, throttle));
                     (TopicPartition::new(name, it.partition_index), fetched)
                 }));
             }
@@ -612,7 +644,7 @@ mod tests {
             set_base_offset(&mut batch, offset);
             batch
         });
-        Fetched { batches: batches.concat(), aborted: BTreeSet::from([(0, 1)]), readable_end: 9 }
+        Fetched { batches: batches.concat(), aborted: BTreeSet::from([(0, 1)]), readable_end: 9, ..Fetched::default() }
     }
 
     fn offsets(fetched: Fetched, range: &mut Range<i64>, budget: usize) -> AdminResult<Vec<i64>> {

@@ -193,3 +193,30 @@ fn an_interrupted_producer_counts_its_records_and_drops_a_partial_line() {
     assert_eq!(ran.stderr, "corelog: Interrupted. Wrote 2 records to t.\n");
     assert_eq!(cli.ok("topic consume t"), "one\ntwo\n");
 }
+
+/// The broker withholds a response that does not fit into the rest of the quota, and the other reader never stops.
+#[test]
+#[ignore = "long"]
+fn a_backlog_is_read_beside_another_reader_under_one_quota() {
+    let folder = Folder::new("consume-quota");
+    let (_broker, cli) = start(&folder, 1);
+    let line = "x".repeat(9_999) + "\n";
+    for _ in 0..19 {
+        cli.run_with_input("topic produce t", line.repeat(5).as_bytes()).expect_status(0);
+    }
+    cli.ok("topic create other");
+    cli.run_with_input("topic produce other", line.repeat(2).as_bytes()).expect_status(0);
+    cli.ok("quota set --default-client-id --consume 100000");
+    for _ in 0..10 {
+        cli.ok("topic consume other");
+    }
+    let output = folder.path("output");
+    let mut reader = cli.command("topic consume t").stdout(File::create(&output).unwrap()).spawn().unwrap();
+    let printed = || fs::read_to_string(&output).unwrap().lines().count();
+    await_some("the first records", || {
+        cli.ok("topic consume other");
+        (printed() > 0).then_some(())
+    });
+    assert!(reader.wait().unwrap().success());
+    assert_eq!(printed(), 95);
+}

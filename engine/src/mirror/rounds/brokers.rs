@@ -19,7 +19,8 @@ pub(super) struct Lookup<'a> {
     pub id: PartitionId,
     pub topic: &'a str,
     pub leader: Leader,
-    /// The source epoch that [`SourceBrokers::epoch_ends`] asks about. It is the leader's unless it has been changed.
+    /// The source epoch that [`SourceBrokers::epoch_ends`] asks about. It is the reported one unless it has been
+    /// changed. An outdated epoch ends below the log end, so it does no harm there.
     pub epoch: i32,
 }
 
@@ -36,13 +37,13 @@ impl<'a> Lookup<'a> {
         source: &TopicMetadata,
     ) -> impl Iterator<Item = Lookup<'a>> {
         let topic = &*image.topics[&topic_id].name;
-        let lookup = move |(partition, &leader): (i32, &Leader)| Lookup {
+        let lookup = move |(partition, (&leader, &epoch)): (i32, (&Leader, &i32))| Lookup {
             id: PartitionId { topic_id, partition },
             topic,
             leader,
-            epoch: leader.1,
+            epoch,
         };
-        (0..).zip(&source.leaders).map(lookup)
+        (0..).zip(source.leaders.iter().zip(&source.reported_epochs)).map(lookup)
     }
 }
 

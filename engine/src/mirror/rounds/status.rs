@@ -22,7 +22,7 @@ use super::survey::has_deleted_records;
 use super::{Listed, Runner, copied_partitions};
 use crate::mirror::Snapshot;
 use crate::mirror::api::{MAX_LISTED, MirrorStatus, PartitionStatus, State, TopicStatus};
-use crate::mirror::progress::partitions_of;
+use crate::mirror::progress::{Backlogs, STALLED, partitions_of};
 
 /// The age up to which a response of the source counts as recent. It covers three rounds.
 const RECENT: Duration = Duration::from_secs(16);
@@ -39,6 +39,7 @@ const TRIMMED: &str = "this cluster has deleted old records that the source stil
 pub(super) struct Reporter {
     /// When each partition last had all records of the source, as far as any leader has reported it.
     caught_up_at: BTreeMap<PartitionId, Instant>,
+    backlogs: Backlogs,
     /// When each current problem first appeared, and whether it has been logged.
     problems: BTreeMap<String, (Instant, bool)>,
     /// The last status.
@@ -52,6 +53,7 @@ impl Reporter {
     pub(super) fn new(runner: &Runner) -> Reporter {
         Reporter {
             caught_up_at: BTreeMap::new(),
+            backlogs: Backlogs::default(),
             problems: BTreeMap::new(),
             previous: MirrorStatus::default(),
             store_failing_since: None,
@@ -82,12 +84,19 @@ impl Reporter {
         let mut topics = Vec::new();
         let mut uncounted = Listed::default();
         self.caught_up_at.retain(|id, _| image.topics.contains_key(&id.topic_id));
+        self.backlogs.begin_status();
         for (topic_id, mirrored) in image.mirrors.topics_of(&runner.name) {
             let topic = &image.topics[&topic_id];
             let mut partitions = Vec::new();
             for id in partitions_of(image, topic_id).filter(|id| image.mirrors.seal(*id).is_some()) {
                 yield_budget.spend(1).await;
-                let (partition, is_recent) = self.partition(runner, image, (id, mirrored), progress.get(&id));
+                let (mut partition, is_recent) = self.partition(runner, image, (id, mirrored), progress.get(&id));
+                let is_copying =
+                    !mirror.settings.is_paused && matches!(partition.state, State::Mirroring | State::Promoting);
+                let position_version = image.mirrors.position(id).version;
+                if is_copying && self.backlogs.observe(id, io.coarse_now(), &partition, position_version) {
+                    partition.problem.get_or_insert_with(|| STALLED.to_owned());
+                }
                 add_partition(&mut status, &topic.name, &partition, is_recent);
                 partitions.push(partition);
             }

@@ -1,6 +1,7 @@
 //! The combined workload across a move from one cluster, the source, to its mirror. Both are in one world.
 //!
 //! 1. The source runs the workload. The mirror copies it and has a reader. Faults hit both, and the links between them.
+//!    In a third of the seeds, the source throttles the mirror as Kafka does.
 //! 2. The operator fences the source and promotes the mirror, or the source is lost and the mirror fails over. The
 //!    faults continue meanwhile.
 //! 3. The mirror runs the workload, with the same groups and transactional ids.
@@ -10,6 +11,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
+use std::time::Duration;
 
 use engine::mirror::api::{Action, MirrorSettings};
 use engine_metadata::metadata::MetadataImage;
@@ -25,12 +27,17 @@ use super::topics::{EVENTS, Layout, SCRATCH, TABLE, TOPICS};
 use super::workload::{EARLIEST, Phase, Workload, require, retry};
 use super::{ClusterRun, FAULTS, MAX_WAIT, Seed, audit, choose_faults, operator};
 use crate::connection::ConnectionLost;
+use crate::replicated::mirrored::relay::Relay;
 use crate::replicated::mirrored::{MIRROR, act, newest_image, settings, status};
 use crate::replicated::scripted::TOPIC_RESOURCE;
 use crate::replicated::{Router, ms};
 use crate::seed::Outcome;
 
 const OPERATOR: &str = "mirror operator";
+/// The most fetches in a row that may be too large for a whole window of the source's quota.
+const MAX_HOPELESS_FETCHES: u64 = 10;
+/// How long a promotion may take before the operator removes the source's quota.
+const QUOTA_TIMEOUT: Duration = Duration::from_mins(1);
 
 /// Runs one seed.
 pub(crate) fn run_seed(number: u64) -> Outcome {
@@ -52,6 +59,14 @@ pub(crate) fn run_seed(number: u64) -> Outcome {
     let mut seeds = [seed(4), seed(5)];
     let clusters = [0, 1].map(|index| Rc::new(seeds[index].build_cluster(world.clone(), index as u64)));
     clusters[1].allow_mirror_of(&clusters[0]);
+    let mut relays = Vec::new();
+    let mut quota_rng = TestRng::new(number, 6);
+    if quota_rng.one_in(3) {
+        let bytes_per_second = *quota_rng.pick(&[1_000, 3_000, 10_000]);
+        tracing::info!(bytes_per_second, "the source has a quota");
+        relays = Relay::between(&clusters[0], &clusters[1], number);
+        relays.iter().for_each(|relay| relay.quota.bytes_per_second.set(Some(bytes_per_second)));
+    }
     let workloads = [0, 1].map(|index| seeds[index].build_workload(&clusters[index], index as u64));
     workloads[1].is_mirror.set(true);
     workloads[1].relaxed.set_source(&workloads[0].relaxed);
@@ -60,6 +75,7 @@ pub(crate) fn run_seed(number: u64) -> Outcome {
     let mut pair = Pair {
         source: ClusterRun::begin(&mut source_seed, &clusters[0], &workloads[0]),
         mirror: ClusterRun::begin(&mut mirror_seed, &clusters[1], &workloads[1]),
+        relays,
         is_source_lost: false,
         served: Rc::default(),
         rng,
@@ -69,6 +85,7 @@ pub(crate) fn run_seed(number: u64) -> Outcome {
         true => pair.fail_over(),
         false => pair.promote(),
     }
+    pair.check_throttling();
     pair.take_over(is_failover);
     pair.mirror.set_up();
     pair.mirror.inject_faults(FAULTS / 3);
@@ -82,6 +99,8 @@ pub(crate) fn run_seed(number: u64) -> Outcome {
 struct Pair<'a> {
     source: ClusterRun<'a>,
     mirror: ClusterRun<'a>,
+    /// One for each broker of a source with a quota. Otherwise the mirror connects to the brokers.
+    relays: Vec<Rc<Relay>>,
     is_source_lost: bool,
     /// The offsets that the mirror's reader has reached.
     served: Rc<Cell<BTreeMap<PartitionId, i64>>>,
@@ -91,6 +110,12 @@ struct Pair<'a> {
 impl Pair<'_> {
     fn count(&mut self, name: &'static str, count: u64) {
         self.mirror.nemesis.tally.extend((count > 0).then_some((name, count)));
+    }
+
+    fn check_throttling(&mut self) {
+        let longest = self.relays.iter().map(|relay| relay.quota.longest_hopeless_run.get()).max().unwrap_or(0);
+        assert!(longest <= MAX_HOPELESS_FETCHES, "{longest} fetches in a row could never fit into the source's quota");
+        self.count("throttled fetches", self.relays.iter().map(|relay| relay.quota.withheld.get()).sum());
     }
 
     /// Restarts the failed brokers of both clusters until the clients of the current phases have ended.
@@ -123,11 +148,12 @@ impl Pair<'_> {
                 0 | 1 if !self.is_source_lost => self.source.inject_faults(1),
                 2 if !self.is_source_lost => {
                     tracing::info!("injecting fault: the clusters are separated");
-                    let sources = self.source.cluster.brokers().iter();
+                    let brokers = self.source.cluster.brokers().iter().enumerate();
+                    let sources = brokers.map(|(index, it)| self.relays.get(index).map_or(it.broker, |it| it.node));
                     let links = sources.flat_map(|one| self.mirror.cluster.brokers().iter().map(move |it| (one, it)));
                     let is_total = self.rng.one_in(2);
                     for (source, mirror) in links.filter(|_| is_total || self.rng.one_in(2)) {
-                        world.block_link(source.broker, mirror.broker);
+                        world.block_link(source, mirror.broker);
                     }
                     world.run_for(ms(self.rng.below(20_000)));
                 }
@@ -162,7 +188,8 @@ impl Pair<'_> {
         mirror.phase.set(Phase::Calm);
         self.wait_for_clients();
         self.mirror.cluster.world.set_faults(self.mirror.seed.faults.clone());
-        mirror.spawn(OPERATOR, Phase::Stopping, promote);
+        let relays = self.relays.clone();
+        mirror.spawn(OPERATOR, Phase::Stopping, |workload, router| promote(workload, router, relays));
         self.inject_faults(2);
         source.spawn("fence", Phase::Calm, fence);
         self.inject_faults(FAULTS / 2);
@@ -373,7 +400,8 @@ fn settings_for_promotion(current: &MirrorSettings, stopped: &[String]) -> Mirro
 }
 
 /// Repeats the operator's steps until every topic is writable.
-async fn promote(workload: Rc<Workload>, mut router: Router) {
+async fn promote(workload: Rc<Workload>, mut router: Router, relays: Vec<Rc<Relay>>) {
+    let began = router.io.now();
     let step = async |router: &mut Router| {
         let status = status(router).await?;
         workload.set_status(OPERATOR, format!("{status:?}"));
@@ -381,6 +409,9 @@ async fn promote(workload: Rc<Workload>, mut router: Router) {
         let stopped = Vec::from_iter(stopped_topics(&workload)?);
         if status.is_finished && counts.sealing == 0 && status.topics == TOPICS.len() {
             return Ok(true);
+        }
+        if !stopped.is_empty() || router.io.now().since(began) > QUOTA_TIMEOUT {
+            relays.iter().for_each(|relay| relay.quota.bytes_per_second.set(None));
         }
         let after = settings_for_promotion(&status.settings, &stopped);
         if after != status.settings {

@@ -4,6 +4,7 @@ use std::ops::Range;
 
 use engine::mirror::api::Action;
 use engine_metadata::metadata::mirrors::StopReason;
+use wire::protocol::ApiKey;
 use wire::record::batch::set_base_offset;
 use wire::record::crc;
 
@@ -37,7 +38,7 @@ fn group_with_a_long_id_is_reported() {
 pub(crate) fn topic_that_is_recreated_during_the_epoch_check_has_not_diverged() {
     let (pair, relay) = Relay::start(1);
     pair.mirror.set_paused(true);
-    relay.tampering.replace(Tampering::HeldEpochCheck);
+    relay.tampering.replace(Tampering::Held(ApiKey::OffsetForLeaderEpoch));
     pair.mirror.set_paused(false);
     assert!(pair.world.run_until(ms(10_000), || relay.has_held_request.get()), "the mirror checks no epoch");
     pair.source.delete_topic();

@@ -1,22 +1,28 @@
-//! A relay in front of a single-node source, which makes it a hostile source or one of another vendor.
+//! A relay in front of a source's broker, which makes it a hostile source or one of another vendor.
 
 use std::cell::{Cell, RefCell};
 use std::net::SocketAddr;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use engine_runtime::io::sim::NodeId;
 use engine_runtime::io::{Class, Io, Stream};
 use testkit::TestRng;
+use wire::protocol::messages::api_versions::{ApiVersionsRequest, ApiVersionsResponse};
 use wire::protocol::messages::fetch::{FetchRequest, FetchResponse};
+use wire::protocol::messages::find_coordinator::{FindCoordinatorRequest, FindCoordinatorResponse};
 use wire::protocol::messages::list_groups::{ListGroupsRequest, ListGroupsResponse, ListedGroup};
+use wire::protocol::messages::metadata::{MetadataRequest, MetadataResponse};
 use wire::protocol::{
     ApiKey, Decoder, Message, Records, RequestHeader, ResponseHeader, next_frame, request_frame, response_frame,
 };
 use wire::record::batches;
 
 use super::pair::{Pair, TOPIC, is_hidden};
+use super::quota::{Quota, Throttling};
 use super::{redpanda, settings};
-use crate::cluster::PORT;
+use crate::cluster::{Cluster, PORT};
 use crate::replicated::ms;
 
 /// How the relay changes responses.
@@ -31,8 +37,8 @@ pub(super) enum Tampering {
     Noise(u64),
     /// Lists a group whose id only Kafka accepts.
     LongGroupId,
-    /// Holds OffsetForLeaderEpoch requests back until the tampering changes.
-    HeldEpochCheck,
+    /// Holds the requests of this API back until the tampering changes.
+    Held(ApiKey),
     /// Never returns the batches that [`is_hidden`] recognizes.
     Gaps,
     /// Has those gaps, and Redpanda's API versions and topic configs. The given configs replace its defaults.
@@ -78,11 +84,16 @@ fn change_batches(frame: &[u8], request: &RequestHeader<'_>, change: fn(&mut Vec
     response_frame::<FetchRequest<'_>>(request.api_version, request.correlation_id, &response).expect("it encodes")
 }
 
-pub(super) struct Relay {
+pub(crate) struct Relay {
+    pub node: NodeId,
     io: Io,
-    address: SocketAddr,
     upstream: SocketAddr,
-    pub tampering: RefCell<Tampering>,
+    /// The address of each broker of the source, and that of its relay.
+    routes: Vec<(SocketAddr, SocketAddr)>,
+    pub quota: Quota,
+    /// True if Metadata ends at version 7, and reports the leader epoch 0 for every partition.
+    pub has_outdated_epochs: Cell<bool>,
+    pub(super) tampering: RefCell<Tampering>,
     pub has_held_request: Cell<bool>,
     /// True while a source with gaps returns no records at all, as a broker does that is short of memory.
     pub withholds_records: Cell<bool>,
@@ -90,21 +101,37 @@ pub(super) struct Relay {
 }
 
 impl Relay {
-    /// Puts a relay in front of the source of a pair that has not started.
+    /// Puts a relay in front of each broker of `source`, for a `mirror` that has not started.
+    pub(crate) fn between(source: &Cluster, mirror: &Cluster, seed: u64) -> Vec<Rc<Relay>> {
+        let world = &source.world;
+        let nodes = Vec::from_iter(source.brokers().iter().map(|_| world.add_node()));
+        let addresses = Vec::from_iter(nodes.iter().map(|node| SocketAddr::new(world.address(*node), PORT)));
+        let routes = Vec::from_iter(source.brokers().iter().map(|it| it.address).zip(addresses.iter().copied()));
+        mirror.set_mirror_source(addresses);
+        let start = |(node, &(upstream, address)): (NodeId, &(SocketAddr, SocketAddr))| {
+            let relay = Rc::new(Relay {
+                node,
+                io: world.io(node, 0),
+                upstream,
+                routes: routes.clone(),
+                quota: Quota::default(),
+                has_outdated_epochs: Cell::new(false),
+                tampering: RefCell::new(Tampering::None),
+                withholds_records: Cell::new(false),
+                has_held_request: Cell::new(false),
+                rng: RefCell::new(TestRng::new(seed, 0)),
+            });
+            relay.io.spawn(Class::Foreground, relay.clone().accept(address));
+            relay
+        };
+        nodes.into_iter().zip(&routes).map(start).collect()
+    }
+
+    /// Puts a relay in front of the single-node source of a pair that has not started.
     pub(super) fn insert(pair: &Pair, seed: u64, tampering: Tampering) -> Rc<Relay> {
-        let node = pair.world.add_node();
-        let relay = Rc::new(Relay {
-            io: pair.world.io(node, 0),
-            address: SocketAddr::new(pair.world.address(node), PORT),
-            upstream: pair.source.cluster.address,
-            tampering: RefCell::new(tampering),
-            withholds_records: Cell::new(false),
-            has_held_request: Cell::new(false),
-            rng: RefCell::new(TestRng::new(seed, 0)),
-        });
-        relay.io.spawn(Class::Foreground, relay.clone().accept());
-        pair.mirror.cluster.set_mirror_source(vec![relay.address]);
-        pair.source.relay.set(Some(node));
+        let relay = Relay::between(&pair.source.cluster, &pair.mirror.cluster, seed).remove(0);
+        relay.tampering.replace(tampering);
+        pair.source.relay.set(Some(relay.node));
         relay
     }
 
@@ -122,9 +149,14 @@ impl Relay {
         (pair, relay)
     }
 
-    async fn accept(self: Rc<Relay>) {
-        let listener = self.io.listen(self.address).await.expect("the port is free");
-        while let Ok((stream, _)) = listener.accept().await {
+    async fn accept(self: Rc<Relay>, address: SocketAddr) {
+        let listener = self.io.listen(address).await.expect("the port is free");
+        loop {
+            // The world injects errors here too.
+            let Ok((stream, _)) = listener.accept().await else {
+                self.io.sleep(ms(10)).await;
+                continue;
+            };
             let relay = self.clone();
             self.io.spawn(Class::Foreground, async move {
                 relay.serve(stream).await;
@@ -163,17 +195,62 @@ impl Relay {
         }
     }
 
+    /// Returns the host of the relay for a broker's `host`. A response with an error can have an empty host.
+    fn route(&self, host: &str) -> String {
+        let route = self.routes.iter().find(|(real, _)| real.ip().to_string() == host);
+        route.map_or(String::new(), |(_, relay)| relay.ip().to_string())
+    }
+
+    /// Applies the routes, the quota and the outdated epochs to the response `body`. Also returns the throttle time.
+    fn adapt(&self, request: &[u8], body: Bytes, throttling: &mut Throttling) -> (Vec<u8>, Duration) {
+        let mut decoder = Decoder::new(request);
+        let header = RequestHeader::decode(&mut decoder).expect("the header decodes");
+        let version = header.api_version;
+        let mut throttle = Duration::ZERO;
+        let frame = match header.api_key {
+            ApiKey::ApiVersions if self.has_outdated_epochs.get() => {
+                let mut response =
+                    ApiVersionsResponse::decode(&mut body_of(&body, &header), version).expect("the response decodes");
+                let metadata = response.api_keys.iter_mut().filter(|api| api.api_key == ApiKey::Metadata.code());
+                metadata.for_each(|api| api.max_version = 7);
+                response_frame::<ApiVersionsRequest<'_>>(version, header.correlation_id, &response)
+            }
+            ApiKey::Metadata => {
+                let mut response =
+                    MetadataResponse::decode(&mut body_of(&body, &header), version).expect("the response decodes");
+                response.brokers.iter_mut().for_each(|broker| broker.host = self.route(&broker.host).into());
+                if self.has_outdated_epochs.get() {
+                    response.topics.iter_mut().flat_map(|it| &mut it.partitions).for_each(|it| it.leader_epoch = 0);
+                }
+                response_frame::<MetadataRequest<'_>>(version, header.correlation_id, &response)
+            }
+            ApiKey::FindCoordinator => {
+                let mut response = FindCoordinatorResponse::decode(&mut body_of(&body, &header), version)
+                    .expect("the response decodes");
+                response.host = self.route(&response.host).into();
+                response_frame::<FindCoordinatorRequest<'_>>(version, header.correlation_id, &response)
+            }
+            ApiKey::Fetch => {
+                let request = FetchRequest::decode(&mut decoder, version).expect("the request decodes");
+                let mut response =
+                    FetchResponse::decode(&mut body_of(&body, &header), version).expect("the response decodes");
+                throttle = throttling.apply(&self.quota, self.io.now(), &request, (&mut response, body.len()));
+                response_frame::<FetchRequest<'_>>(version, header.correlation_id, &response)
+            }
+            _ => return (body.to_vec(), throttle),
+        };
+        (frame.expect("the response encodes").concat().split_off(size_of::<u32>()), throttle)
+    }
+
     async fn serve(&self, client: Stream) -> Option<()> {
         let broker = self.io.connect(self.upstream).await.ok()?;
         let mut requests = BytesMut::new();
         let mut responses = BytesMut::new();
-        let [real, own] = [self.upstream, self.address].map(|address| address.ip().to_string().into_bytes());
+        let mut throttling = Throttling::default();
         loop {
             let request = read_frame(&client, &mut requests).await?;
             let header = RequestHeader::decode(&mut Decoder::new(&request)).expect("the header decodes");
-            while header.api_key == ApiKey::OffsetForLeaderEpoch
-                && matches!(*self.tampering.borrow(), Tampering::HeldEpochCheck)
-            {
+            while matches!(*self.tampering.borrow(), Tampering::Held(key) if key == header.api_key) {
                 self.has_held_request.set(true);
                 self.io.sleep(ms(10)).await;
             }
@@ -183,10 +260,8 @@ impl Relay {
                 continue;
             }
             broker.write(framed(&request)).await.ok()?;
-            let mut body = read_frame(&broker, &mut responses).await?.to_vec();
-            while let Some(at) = body.windows(real.len()).position(|bytes| bytes == real) {
-                body[at..at + real.len()].copy_from_slice(&own);
-            }
+            let body = read_frame(&broker, &mut responses).await?;
+            let (mut body, throttle) = self.adapt(&request, body, &mut throttling);
             let tampering = self.tampering.borrow().clone();
             let response = match (tampering, header.api_key) {
                 (Tampering::Batches(change), ApiKey::Fetch) => change_batches(&body, &header, change),
@@ -219,6 +294,9 @@ impl Relay {
                 _ => framed(&body),
             };
             client.write(response).await.ok()?;
+            if !throttle.is_zero() {
+                self.io.sleep(throttle).await;
+            }
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::io::Read;
+use std::process::Command;
 
 use flate2::read::GzDecoder;
 use serde_json::{Value, json};
@@ -262,22 +263,69 @@ fn a_mirror_replaces_and_deletes_the_topic_of_the_schemas_and_no_id_is_reused() 
 
 #[test]
 #[ignore = "long"]
-fn every_plan_names_the_denials_that_are_not_copied() {
-    let flags = [WITH_ACLS, OPEN_BY_DEFAULT].concat().join(" ");
+fn a_takeover_needs_a_decision_on_each_denial_for_every_user() {
+    let flags = [WITH_ACLS.join(" "), "--set super.users=User:ANONYMOUS".to_owned()].join(" ");
     let old = Site::start("mirror-denials-old", &flags);
     let new = Site::start("mirror-denials-new", &flags);
-    let deny = "acl set --deny --user * --operation write --topic frozen";
     old.cli.ok("topic create orders");
-    old.cli.ok(deny);
+    old.cli.ok("acl set --user app --operation all --topic *");
+    old.cli.ok("acl set --deny --user * --operation write --topic orders --topic *");
+    old.cli.ok("acl set --deny --user * --operation write --topic logs- --prefixed");
     new.write_source("m", old.broker.address, "");
     new.cli.ok("mirror create m --topics orders --acls");
     new.cli.ok("mirror sync m");
-    let warning = "denies Write to User:* on these topics: frozen";
-    for words in ["mirror status m", "mirror promote m --dry-run", "mirror failover m --dry-run"] {
-        assert_has(&new.cli.ok(words), &[warning]);
+    assert_has(&new.cli.ok("mirror status m"), &["denies Write to User:* on these topics: logs-*, orders"]);
+    drop(old);
+    for command in ["promote", "failover", "delete --delete-topics"] {
+        new.cli.fails(&format!("mirror {command} m --yes"), 2, "on logs-*, orders");
     }
-    new.cli.ok(deny);
-    await_some("the warning to end", || (!new.cli.ok("mirror status m").contains(warning)).then_some(()));
+    for command in ["promote", "failover"] {
+        let plan = new.cli.run(&format!("mirror {command} m --dry-run")).expect_status(3).stdout;
+        assert_has(&plan, &["logs-*", "needs --keep-deny or --drop-deny"]);
+    }
+    new.cli.fails("mirror failover m --yes --keep-deny orders", 2, "on logs-*.");
+    new.cli.ok("mirror alter m --drop-deny logs-*");
+    assert!(!new.cli.ok("acl list").contains("deny"), "a denial is in force without a decision");
+    new.cli.ok("mirror failover m --yes --keep-deny orders");
+    let denials = new.cli.ok("acl list --deny");
+    assert!(denials.contains("orders") && denials.lines().count() == 2, "{denials}");
+}
+
+#[test]
+#[ignore = "long"]
+fn a_restored_source_grants_no_revoked_permission_until_it_is_accepted() {
+    let flags = [WITH_ACLS.join(" "), "--set super.users=User:ANONYMOUS".to_owned()].join(" ");
+    let Site { broker, cli, folder } = Site::start("mirror-restored-old", &flags);
+    let new = Site::start("mirror-restored-new", &flags);
+    let start_source = || {
+        let source = start(&folder, &format!("--listen 127.0.0.1:0 {flags}")).expect("the broker starts");
+        new.write_source("m", source.address, "");
+        source
+    };
+    cli.ok("topic create orders");
+    cli.ok("acl set --user former --operation read --topic orders");
+    broker.stop();
+    let copied = Command::new("cp").arg("-a").args([folder.data(), folder.path("backup")]).status();
+    assert!(copied.is_ok_and(|status| status.success()));
+    let source = start_source();
+    Cli::new(source.address).ok("acl delete --user former --yes");
+    new.cli.ok("mirror create m --topics orders --acls");
+    new.cli.ok("mirror sync m");
+    source.stop();
+    fs::remove_dir_all(folder.data()).unwrap();
+    fs::rename(folder.path("backup"), folder.data()).unwrap();
+    let _source = start_source();
+
+    let is_granted = || new.cli.ok("acl list").contains("former");
+    await_some("the report of the restore", || {
+        assert!(!is_granted(), "the standby has granted a revoked permission");
+        new.cli.run("mirror status m").stdout.contains("--accept-source").then_some(())
+    });
+    new.cli.fails("mirror sync m --timeout 1m", 3, "has returned to an older state");
+    assert!(!is_granted());
+    new.cli.ok("mirror alter m --accept-source");
+    new.cli.ok("mirror sync m");
+    assert!(is_granted());
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod lag;
 mod leader_hints;
 mod locks;
 mod outage;
+mod repair;
 pub(crate) mod single_node;
 
 use std::collections::BTreeMap;

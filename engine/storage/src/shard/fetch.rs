@@ -19,7 +19,7 @@ use super::disk::repairs::Repairs;
 pub struct Fetcher {
     context: Rc<ShardContext>,
     store: Rc<LogStore>,
-    repairs: Rc<Repairs>,
+    pub(super) repairs: Rc<Repairs>,
     remote: Rc<RemoteTier>,
     /// Each fetch that waits for the remote tier holds a clone.
     remote_waiters: Rc<()>,

@@ -17,7 +17,6 @@ use wire::record::{BatchView, CompressionError, Scratch, batches, control};
 
 use super::{CoordinatorSlot, Coordinators, Input, SlotState, class_of, config_of, snapshot_mark};
 use crate::log::partition::reader::ReadOutcome;
-use crate::shard::disk::repairs::REPAIR_TIMEOUT;
 use crate::shard::message::PartitionId;
 use crate::shard::partition::Partition;
 
@@ -147,8 +146,7 @@ impl Coordinators {
                 continue;
             }
             let read = self.fetcher.read_log_urgently(&log, replay.offset, committed_end, COORDINATOR_LOAD_BYTES);
-            let may_be_repaired =
-                || self.context.io.now().since(began) < REPAIR_TIMEOUT && self.context.has_other_replicas(id);
+            let may_be_repaired = || self.fetcher.repairs.may_repair(id, self.context.io.now().since(began));
             match read.await {
                 // The log start offset advanced during the read, so the result may have skipped records.
                 _ if log.borrow().log_start_offset() > replay.offset => {}

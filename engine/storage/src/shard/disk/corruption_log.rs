@@ -71,7 +71,7 @@ impl CorruptionLog {
                 offset,
                 ?brokers,
                 "the repair of corrupt records waits for replicas that may hold intact copies. Their brokers are \
-                 starting or unreachable; will retry"
+                 starting or unreachable; will retry. If a broker will not return, reassign the partition without it"
             ),
             Unrepaired::NoOtherReplica => tracing::error!(
                 %partition,

@@ -34,9 +34,8 @@ const COPY_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Maximum time that a log read waits for corrupt batches to be repaired from another replica.
 const READER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a coordinator or share partition that reads corrupt records waits for them to be repaired. A repair needs
-/// another replica, which may have to come back online first. After this time, the records are skipped permanently.
-pub(in crate::shard) const REPAIR_TIMEOUT: Duration = Duration::from_mins(1);
+/// The least time that a coordinator or share partition waits for corrupt records to be repaired.
+const MIN_WAIT_BEFORE_SKIP: Duration = Duration::from_mins(1);
 /// Maximum number of queued repairs. A disk with more corrupt ranges than this should be replaced.
 const MAX_PENDING_REPAIRS: usize = 1_000;
 
@@ -47,6 +46,8 @@ pub(crate) struct Repairs {
     router: Upcall<dyn RequestRouter>,
     /// The partitions and offsets at which corruption is waiting to be repaired.
     pending: RefCell<BTreeSet<(PartitionId, i64)>>,
+    /// The repairs that wait for a replica which may have the data, in the order of their retries.
+    deferred: RefCell<VecDeque<(PartitionId, i64)>>,
     /// Notified when a repair is queued or finished.
     notify: Notify,
     /// The number of repairs that have made a corrupt range intact.
@@ -61,6 +62,7 @@ impl Repairs {
             store: store.clone(),
             router: router.clone(),
             pending: RefCell::default(),
+            deferred: RefCell::default(),
             notify: Notify::default(),
             successes: Cell::default(),
             corruption_log: CorruptionLog::default(),
@@ -70,6 +72,15 @@ impl Repairs {
     /// Returns the number of repairs that have made a corrupt range intact.
     pub(in crate::shard) fn successes(&self) -> u64 {
         self.successes.get()
+    }
+
+    /// Returns true if corrupt records of partition `id` may still be repaired, after a reader has `waited` for that.
+    ///
+    /// A reader that cannot seek skips the records otherwise, which is irreversible. It therefore waits until every
+    /// other replica has answered or has been removed from the partition.
+    pub(in crate::shard) fn may_repair(&self, id: PartitionId, waited: Duration) -> bool {
+        let is_open = || self.pending.borrow().iter().chain(&*self.deferred.borrow()).any(|(of, _)| *of == id);
+        self.context.has_other_replicas(id) && (waited < MIN_WAIT_BEFORE_SKIP || is_open())
     }
 
     /// Queues a repair of the corrupt batches around `offset` from another replica, and waits until it has been
@@ -87,24 +98,27 @@ impl Repairs {
     /// which readers keep requeuing, cannot starve the others. Deferred repairs run only while the queue is empty.
     /// Never returns.
     pub(in crate::shard) async fn run_repairs(self: Rc<Self>) {
-        let (Repairs { pending, notify, .. }, mut last) = (&*self, None);
+        let (Repairs { pending, deferred, notify, .. }, mut last) = (&*self, None);
         let io = &self.context.io;
-        let (mut deferred, mut retry_at) = (VecDeque::new(), io.now());
+        let mut retry_at = io.now();
         loop {
             let next = || {
                 let pending = pending.borrow();
                 pending.iter().find(|key| Some(**key) > last).or(pending.first()).copied()
             };
             let next_summary = self.corruption_log.flush_due(io.now());
-            let wake_at = next_summary.into_iter().chain(deferred.front().map(|_| retry_at)).min();
+            let wake_at = next_summary.into_iter().chain(deferred.borrow().front().map(|_| retry_at)).min();
             let queued = match wake_at {
                 Some(at) => io.timeout_at(at, notify.wait_until(next)).await,
                 None => Some(notify.wait_until(next).await),
             };
-            let retry = deferred.front().copied().filter(|_| io.now() >= retry_at);
+            let retry = deferred.borrow().front().copied().filter(|_| io.now() >= retry_at);
             let Some((id, offset)) = queued.or(retry) else { continue };
+            let is_deferred = self.attempt_repair(id, offset).await;
+            let mut deferred = deferred.borrow_mut();
             deferred.retain(|key| *key != (id, offset));
-            if self.attempt_repair(id, offset).await && deferred.len() < MAX_PENDING_REPAIRS {
+            // Each partition gets an entry, on which `may_repair` relies.
+            if is_deferred && (deferred.len() < MAX_PENDING_REPAIRS || deferred.iter().all(|(of, _)| *of != id)) {
                 // A reader's attempts must not postpone the retries of other ranges.
                 if queued.is_none() || deferred.is_empty() {
                     retry_at = io.now() + RETRY_DELAY;
@@ -117,7 +131,7 @@ impl Repairs {
         }
     }
 
-    /// Attempts one repair and reports a failure. Returns true if the repair must wait for other replicas.
+    /// Attempts one repair and reports a failure. Returns true if a later attempt may succeed.
     async fn attempt_repair(&self, id: PartitionId, offset: i64) -> bool {
         // Repair a log even while it is being reset: its truncation may be waiting for this repair.
         let log = self.context.partitions.borrow().get(&id).map(|partition| partition.log.clone());
@@ -134,7 +148,11 @@ impl Repairs {
             return false;
         }
         self.corruption_log.on_unrepaired(&log, offset, &reason, self.context.io.now());
-        matches!(reason, Unrepaired::Waiting(_))
+        match reason {
+            Unrepaired::Waiting(_) => true,
+            Unrepaired::Failed(error) => !DiskFault::is_file_error(&error),
+            Unrepaired::NoOtherReplica | Unrepaired::NoIntactCopy => false,
+        }
     }
 
     async fn repair(&self, log: &SharedLog, offset: i64) -> Result<(), Unrepaired> {

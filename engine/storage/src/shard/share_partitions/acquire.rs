@@ -12,7 +12,6 @@ use wire::protocol::ErrorCode;
 use wire::record::{BatchView, batches, control};
 
 use super::{GroupRules, Shares, State};
-use crate::shard::disk::repairs::REPAIR_TIMEOUT;
 use crate::shard::message::{PartitionId, ReadFrom, ReadPart, ShareAcquire, ShareAcquired, ShareObservation, Watcher};
 
 /// Maximum number of log reads for one share partition in one request. A read is repeated when the offsets that it
@@ -166,15 +165,14 @@ impl Shares {
     }
 
     /// Returns true if the corrupt records at `offset` may still be repaired from another replica. The share group then
-    /// waits instead of skipping them. Returns false if there is no other replica, or the group has already waited for
-    /// `REPAIR_TIMEOUT`.
+    /// waits instead of skipping them.
     fn may_be_repaired(&self, id: PartitionId, group: &str, offset: i64) -> bool {
         let now = self.context.io.now();
         let since = self.with(id, group, |entry| {
             entry.corruption.take_if(|(at, _)| *at != offset);
             entry.corruption.get_or_insert((offset, now)).1
         });
-        self.context.has_other_replicas(id) && since.is_some_and(|since| now.since(since) < REPAIR_TIMEOUT)
+        since.is_some_and(|since| self.fetcher.repairs.may_repair(id, now.since(since)))
     }
 
     /// Returns the offset from which a share group should next read a partition, as `(load id, offset)`. Returns `None`

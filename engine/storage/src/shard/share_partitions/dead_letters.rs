@@ -28,7 +28,6 @@ use wire::record::batches;
 use self::batch::{LetterBatch, Source};
 use super::acquire::hidden;
 use super::{Shares, State};
-use crate::shard::disk::repairs::REPAIR_TIMEOUT;
 use crate::shard::message::{APPEND_TIMEOUT, PartitionId, ReadFrom, Reply, Request};
 
 /// The most rounds that run at a time on one core.
@@ -127,7 +126,7 @@ impl Shares {
         let Some(Some((letters, failing_since))) = due else { return };
         let began = self.context.io.now();
         let failing_since = failing_since.unwrap_or(began);
-        let waits_for_repair = self.context.has_other_replicas(id) && began.since(failing_since) < REPAIR_TIMEOUT;
+        let waits_for_repair = self.fetcher.repairs.may_repair(id, began.since(failing_since));
         let result = self.write_round(id, &group, letters, waits_for_repair).await;
         let now = self.context.io.now();
         let failed_for = now.since(failing_since);

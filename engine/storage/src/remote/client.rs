@@ -20,6 +20,7 @@ use super::index::RemoteChecksumRange;
 use super::manifest::{Checksum, has_other_format, unseal};
 use super::names;
 use super::validation::{Checked, TOO_LARGE, corrupt};
+use crate::log::segment::offset_index::ChecksumRange;
 
 /// The deadline of a request, to which a second is added for each 256 KiB.
 const TIMEOUT: Duration = Duration::from_secs(15);
@@ -143,12 +144,7 @@ impl StoreClient {
     /// Returns the pieces before the first that is damaged, which is an error only for the very first.
     pub(crate) async fn get(&self, name: &str, position: u32, pieces: &[Checksum]) -> Result<Vec<Bytes>, StoreError> {
         let length = pieces.iter().map(|piece| piece.bytes as usize).sum();
-        if length > self.max_read_bytes() {
-            return Err(self.invalid(name, TOO_LARGE));
-        }
-        let _in_flight = self.wait_for_turn(&self.lanes[1], length).await;
-        let range = u64::from(position)..u64::from(position) + length as u64;
-        let mut rest = self.run(StoreRequest::Get { name: name.to_owned(), range }, length).await?.bytes;
+        let mut rest = self.get_unverified(name, position, length).await?;
         let next = |piece: &Checksum| {
             let bytes = rest.split_to(rest.len().min(piece.bytes as usize));
             if planted!(RemoteChecksumIgnored) && name.contains(".log.") {
@@ -161,6 +157,34 @@ impl StoreClient {
             return Err(self.count(StoreError::new(StoreErrorKind::Corrupt, format!("{name} fails its checksum"))));
         }
         Ok(intact)
+    }
+
+    async fn get_unverified(&self, name: &str, position: u32, length: usize) -> Result<Bytes, StoreError> {
+        if length > self.max_read_bytes() {
+            return Err(self.invalid(name, TOO_LARGE));
+        }
+        let _in_flight = self.wait_for_turn(&self.lanes[1], length).await;
+        let range = u64::from(position)..u64::from(position) + length as u64;
+        Ok(self.run(StoreRequest::Get { name: name.to_owned(), range }, length).await?.bytes)
+    }
+
+    /// Reads `range` of the part `name`, which has failed its checksum. Returns the intact batches around `offset`, or
+    /// `None` if the batch at that offset cannot be verified.
+    pub(crate) async fn salvage_batches(
+        &self,
+        name: &str,
+        range: RemoteChecksumRange,
+        offset: i64,
+    ) -> Option<(RemoteChecksumRange, Bytes)> {
+        let RemoteChecksumRange { from, to, length, crc, max_timestamp, .. } = range;
+        let bytes = self.get_unverified(name, range.position, length as usize).await.ok()?;
+        let whole = ChecksumRange { base_offset: from, end_offset: to, position: 0, length, crc, max_timestamp };
+        let mut intact = whole.verify(&bytes, 0).into_iter().filter(|part| part.is_intact).map(|part| part.range);
+        let part = intact.find(|part| (part.base_offset..part.end_offset).contains(&offset))?;
+        let bytes = bytes.slice_ref(part.bytes_in(&bytes, 0));
+        // The store may have forged the offsets.
+        let range = RemoteChecksumRange { from: part.base_offset.max(from), to: part.end_offset.min(to), ..range };
+        range.validate_batches(&bytes).is_ok().then_some((range, bytes))
     }
 
     /// Like [`StoreClient::get`], for one piece.

@@ -21,7 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use engine_metadata::metadata::remote::RemotePointer;
 use engine_runtime::io::local::{FifoLock, Notify};
-use engine_runtime::io::store::StoreError;
+use engine_runtime::io::store::{StoreError, StoreErrorKind};
 use engine_runtime::io::{Class, Instant, LocalFuture};
 use engine_runtime::memory::MemoryBudget;
 use futures_lite::future::or;
@@ -93,7 +93,7 @@ pub(crate) enum RemoteRead {
 /// Consecutive checksum ranges of one part.
 struct Block {
     to: i64,
-    /// Each range with its bytes. Empty while the block is being loaded.
+    /// Each range with its bytes. Empty while the block is being loaded. Of a corrupt range, only an intact part.
     ranges: Vec<(RemoteChecksumRange, Bytes)>,
     aborted: Vec<AbortedTransaction>,
     /// The offset that a reader has missed, or `None` for a block that was read ahead.
@@ -400,7 +400,8 @@ impl RemoteReader {
     fn with_block<T>(&self, key: Key, action: impl FnOnce(&mut Block) -> T) -> Option<T> {
         let mut blocks = self.blocks.borrow_mut();
         let (_, block) = blocks.range_mut((key.0, key.1, 0)..=key).next_back()?;
-        (block.to > key.2).then(|| action(block))
+        let has_begun = block.ranges.first().is_none_or(|(range, _)| range.from <= key.2);
+        (has_begun && block.to > key.2).then(|| action(block))
     }
 
     fn begin_load(&self, key: Key) -> bool {
@@ -577,11 +578,21 @@ impl RemoteReader {
     }
 
     async fn fill_block(&self, key: Key, object: &Entry, ranges: &[RemoteChecksumRange]) -> Result<(), StoreError> {
-        let loaded = self.get(key.0, object, ranges).await;
+        let mut loaded = self.get(key.0, object, ranges).await.map(|all| ranges.iter().copied().zip(all).collect());
+        let missed_offset = self.blocks.borrow()[&key].missed_offset;
+        // An oversized range is a single batch.
+        if loaded.as_ref().is_err_and(|error| error.kind == StoreErrorKind::Corrupt)
+            && ranges[0].length as usize <= self.pool.budget().oversized_bytes()
+            && let Some(offset) = missed_offset
+            && let name = names::part(key.0, &object.stem, ranges[0].part)
+            && let Some(part) = self.client.salvage_batches(&name, ranges[0], offset).await
+        {
+            loaded = Ok(vec![part]);
+        }
         let mut blocks = self.blocks.borrow_mut();
         let mut block = blocks.remove(&key).expect("a block is not evicted while it is being loaded");
         self.changed.notify();
-        block.ranges = ranges.iter().copied().zip(loaded?).collect();
+        block.ranges = loaded?;
         block.to = block.ranges[block.ranges.len() - 1].0.to;
         block.progress = if block.missed_offset.is_some() { Progress::Unread } else { Progress::Prefetched };
         block.last_use = self.client.io().now();
@@ -604,10 +615,7 @@ impl RemoteReader {
         let began = self.client.io().now();
         let loaded = self.client.get_batches(&names::part(id, &object.stem, ranges[0].part), ranges).await;
         if planted!(LoadEndsWithRequest) && self.client.io().now().since(began) > Duration::from_millis(500) {
-            return Err(StoreError::new(
-                engine_runtime::io::store::StoreErrorKind::Unavailable,
-                "the fetch has returned",
-            ));
+            return Err(StoreError::new(StoreErrorKind::Unavailable, "the fetch has returned"));
         }
         let mut loaded = loaded?;
         if let Some(permit) = permit {

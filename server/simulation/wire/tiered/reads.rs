@@ -60,6 +60,26 @@ fn a_missing_object_of_another_topic_does_not_starve_a_slow_consumer() {
 }
 
 #[test]
+fn a_flipped_bit_in_an_object_costs_one_batch() {
+    let tiered = Tiered::new();
+    tiered.create("old", 1, &[]);
+    (0..7).for_each(|_| tiered.produce("old", 0, &[1], 1_000));
+    EVICTED.iter().for_each(|(name, value)| tiered.configure("old", name, value));
+    tiered.await_eviction("old", 7);
+    tiered.store.with_objects(Instant::default(), |all| {
+        let (_, object) = all.iter_mut().find(|(name, _)| name.contains(".log.")).expect("the records are uploaded");
+        let mut bytes = object.to_vec();
+        let batch_bytes = bytes.len() / 7;
+        [2, 4].into_iter().for_each(|offset| bytes[offset * batch_bytes + 500] ^= 1);
+        *object = bytes.into();
+    });
+    let end_from = |offset| tiered.fetch(fetch_request(&[("old", 0, offset)])).0[0].end;
+    let expected = [Some(2), Some(2), None, Some(4), None, Some(7), Some(7)];
+    assert_eq!([0, 1, 2, 3, 4, 5, 6].map(end_from), expected);
+    assert_eq!([5, 0, 3].map(end_from), [Some(7), Some(2), Some(4)]);
+}
+
+#[test]
 fn evicted_records_do_not_wait_for_min_bytes() {
     let request = FetchRequest { min_bytes: 1 << 20, max_wait_ms: 20_000, ..fetch_request(&[("old", 0, 0)]) };
     let (fetched, time) = old_and_live().fetch(request);

@@ -261,9 +261,12 @@ async fn an_archived_object_is_neither_lost_nor_an_outage(store: Store) {
     store.client.delete("d/x".into()).await.unwrap();
 }
 
+/// The names of a page, and the token of the next.
+type Page = (Vec<String>, Option<String>);
+
 /// A faulty store, which answers every request with the page that `0` returns for the request's token.
 #[derive(Debug)]
-struct Scripted(fn(Option<&str>) -> (Vec<String>, Option<String>));
+struct Scripted(fn(Option<&str>) -> Page);
 
 impl ObjectStore for Scripted {
     fn run(&self, _: &Io, request: StoreRequest) -> LocalFuture<'static, Result<StoreResponse, StoreError>> {

@@ -3,7 +3,8 @@
 //!
 //! Invariant: the checks write no file and open no port. A failed check refuses the start, and any other lets it go on.
 
-use std::path::Path;
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use corelog_broker::security::node::Security;
@@ -56,6 +57,7 @@ impl StartChecks {
             Vec::from_iter(supervisor::check_threads().err().map(|it| Finding::new("threads", fail(it))));
         findings.push(Finding::new("memory", memory(settings, limits, config.memory_bytes, serving)));
         findings.push(Finding::new("open files", open_files(host, cores)));
+        findings.extend(missing_mounts(host, settings).into_iter().map(|it| Finding::new("mount", it)));
         let disks = JournalDisk::measure(&config);
         findings.extend(size_journals(settings, &disks, &mut config).map(|it| Finding::new("journal", warn(it))));
         findings
@@ -200,6 +202,20 @@ fn open_files(host: &Host, cores: &CorePlan) -> Outcome {
         )),
         Ok(()) => pass(format!("the limit is {limit}")),
     }
+}
+
+/// Fails for each directory whose disk is not mounted. The node would otherwise start empty on the disk below it.
+fn missing_mounts(host: &Host, settings: &Settings) -> Vec<Outcome> {
+    let dirs = BTreeSet::from_iter(mounts::storage_dirs(settings).into_iter().chain(settings.data_dirs.clone()));
+    let refusal = |dir: &PathBuf| {
+        Some(fail(format!(
+            "{} belongs on the filesystem that /etc/fstab lists at {}, which is not mounted; mount it. To use the \
+             disk below that mount point instead, create a directory there by hand and name it",
+            dir.display(),
+            mounts::missing_mount(host, dir)?.display()
+        )))
+    };
+    dirs.iter().filter_map(refusal).collect()
 }
 
 fn is_new(config: &NodeConfig) -> bool {

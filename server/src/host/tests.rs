@@ -267,6 +267,35 @@ fn a_data_directory_needs_its_parent() {
 }
 
 #[test]
+fn a_new_directory_needs_its_mount_point_of_fstab_to_be_mounted() {
+    let machine = Machine::virtual_machine();
+    let refusals = |flags: &str| machine.findings(flags).iter().filter(|it| it.check == "mount").count();
+    let fstab = "/dev/a / ext4 rw\n/dev/b /data xfs rw\n # /data/corelog\n/dev/c none swap sw\n\
+                 /dev/d\t/data/disk\\0401/ xfs nofail 0 2\n/dev/e /data/b/deep xfs rw\n/dev/f /data/co xfs rw";
+    machine.write("/etc/fstab", fstab);
+    for dir in ["/data/disk 1", "/data/b/deep"] {
+        fs::create_dir_all(machine.0.path(dir)).unwrap();
+    }
+    machine.link("/one", "/data/disk 1");
+    assert_eq!(refusals("--data-dir /data/b/new"), 0);
+    for flags in ["--data-dir /one/new", "--data-dir /one", "--journal-dir /one", "--data-dir /data/b/deep/new"] {
+        assert_eq!(refusals(flags), 1, "{flags}");
+    }
+    let settings = settings("--data-dir /one/new");
+    let checks = StartChecks::run(&machine.0, &settings, &machine.layout("").cores).unwrap();
+    assert!(checks.accept(&settings).is_err_and(|error| error.contains("at /data/disk 1, which is not mounted")));
+
+    let table = machine.0.read("/proc/self/mountinfo").unwrap();
+    let bound_to_itself = "9 2 4000:1 /disk\\0401 /data/disk\\0401 rw - xfs /dev/b rw";
+    machine.write("/proc/self/mountinfo", &format!("{table}\n{bound_to_itself}"));
+    assert_eq!(refusals("--data-dir /one/new"), 1);
+    fs::create_dir(machine.0.path("/one/by-hand")).unwrap();
+    assert_eq!(refusals("--data-dir /one/by-hand"), 0);
+    machine.mount("4000:3", "/data/disk 1", "xfs /dev/d rw");
+    assert_eq!(refusals("--data-dir /one/new"), 0);
+}
+
+#[test]
 fn journal_directory_is_checked_through_symbolic_links() {
     let machine = Machine::virtual_machine();
     machine.assert_problems("--journal-dir /journal", &[(Fail, "does not exist")]);

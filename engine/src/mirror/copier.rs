@@ -113,7 +113,7 @@ pub(super) struct Copier {
     pub shared: Arc<SharedMirror>,
     /// The mirror's `--rate`, in bytes per second.
     pub rate: Cell<Option<u64>>,
-    /// True if any partition of the mirror has stopped because the source has another history (M26).
+    /// True while the metadata shows that the source has another history, which the operator has not accepted (M26).
     pub has_diverged: Cell<bool>,
     pub fetch_size: FetchSize,
     /// Rises whenever partitions are cancelled.

@@ -16,10 +16,8 @@ use anyhow::{Context, Result, ensure};
 use engine_client::error::check;
 use engine_client::metadata::{EARLIEST, LATEST};
 use engine_client::quota::QuotaLimit;
-use engine_metadata::metadata::features;
 use engine_metadata::metadata::mirrors::{Position, Stop};
 use engine_runtime::io::{BYTES_PER_COST, Class, Instant, Io, SharedRateLimiter, YieldBudget};
-use engine_runtime::version::Version;
 use engine_storage::shard::reports::mirrors::Leadership;
 use engine_storage::shard::{BatchSummary, MirroredLog, Refusal, Shard};
 use session::{FetchSession, FetchedPartition, Key, Wanted};
@@ -29,6 +27,7 @@ use wire::record::{BatchView, batches};
 
 use super::copier::{CopiedPartition, Copier, Inbox};
 use super::fetch_size::MIN_FETCH_BYTES;
+use super::log_start::{DELETION_WAITS, allowed_start};
 use super::partition::{Failure, Fetched, Local, Next, Plan};
 use super::source::{Address, Query, SourceConnection, describe};
 
@@ -334,20 +333,7 @@ impl Link {
         let log = self.shard.mirrored_log(at)?;
         partition.asked_end = log.end;
         let source_start = partition.copy.wanted_start().min(log.end);
-        let required_start = partition.copy.required_start(mirroring.image().mirrors.position(at.id));
-        // A paused copy stores no group offsets, so its log start cannot wait for them (M6). If the source has
-        // diverged, a copy with too many segments stays paused, because only the copy may still have those records.
-        let needs_deletion = log.is_short_of_space || (log.has_too_many_segments && !self.copier.has_diverged.get());
-        // At level 1, the links between brokers cannot carry the release of a start.
-        let can_wait = !needs_deletion && features::version(&mirroring.image()) >= Version::V2;
-        let released = match can_wait {
-            true => partition.report.released_start.get().max(required_start).max(log.start),
-            false => source_start,
-        };
-        if self.copier.has_diverged.get() {
-            partition.start_hold.restart();
-        }
-        let wanted_start = partition.start_hold.allowed_start(self.io.coarse_now(), source_start, released);
+        let wanted_start = allowed_start(&self.copier, partition, &log)?;
         if wanted_start.min(log.committed_end) > log.start {
             self.shard.delete_mirrored(at, wanted_start.min(log.committed_end), false).await?;
         }
@@ -443,6 +429,9 @@ impl Link {
             return Err(Interruption::Waiting);
         }
         let FetchedPartition { start, stable_end, end, ref records, .. } = *response;
+        if start > log.end && log.start < log.end && self.copier.has_diverged.get() {
+            return Err(DELETION_WAITS.into());
+        }
         let fetched = Fetched { start, stable_end, end, records };
         let plan = partition.copy.plan(&local(&self.io, partition, log, position), &fetched)?;
         partition.report.source_end.set(Some(end));

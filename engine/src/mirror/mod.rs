@@ -47,6 +47,7 @@ use engine_runtime::io::{Class, Io, SharedRateLimiter, YieldBudget};
 use engine_storage::log::PartitionId;
 use engine_storage::shard::reports::mirrors::Leadership;
 use memory::MirrorMemory;
+use patterns::Patterns;
 use sealer::Sealer;
 use updates::Updates;
 use wire::protocol::Uuid;
@@ -204,6 +205,8 @@ fn affects_mirrors(before: &MetadataImage, after: &MetadataImage) -> bool {
         && old.topics.ptr_eq(&new.topics)
         && old.positions.ptr_eq(&new.positions)
         && old.seals.ptr_eq(&new.seals)
+        && old.exclude_patterns.ptr_eq(&new.exclude_patterns)
+        && old.with_step_back().eq(new.with_step_back())
         && before.topics.ptr_eq(&after.topics);
     !is_same || runner(before) != runner(after)
 }
@@ -212,6 +215,29 @@ fn affects_mirrors(before: &MetadataImage, after: &MetadataImage) -> bool {
 fn has_own_topics(image: &MetadataImage) -> bool {
     let is_own = |topic: &Topic| !is_internal(&topic.name) && topic.name != schema_log::TOPIC;
     image.topics.values().any(|topic| !image.mirrors.is_copying(topic.id) && is_own(topic))
+}
+
+/// Returns the names of the mirrors whose source is undamaged as far as the metadata shows (M26). `diverged` has each
+/// mirror's topics with a diverged partition. A paused mirror is left out, because its leaders do not check the source.
+async fn undamaged_mirrors(
+    mirroring: &Mirroring,
+    image: &MetadataImage,
+    diverged: &BTreeMap<&str, Vec<&str>>,
+) -> BTreeSet<String> {
+    let mut undamaged = BTreeSet::new();
+    for (name, mirror) in image.mirrors.all.iter().filter(|(_, mirror)| !mirror.settings.is_paused) {
+        if image.mirrors.with_step_back().any(|it| it == name) {
+            continue;
+        }
+        if let Some(topics) = diverged.get(name.as_str()) {
+            let patterns = Patterns::compile(mirroring, &mirror.settings, image.mirrors.exclude_pattern(name)).await;
+            if !patterns.is_ok_and(|mut patterns| topics.iter().all(|topic| patterns.topics.waives(topic))) {
+                continue;
+            }
+        }
+        undamaged.insert(name.clone());
+    }
+    undamaged
 }
 
 /// Owns the tasks of one shard.
@@ -237,13 +263,15 @@ impl Supervisor {
         });
         let mut copied: BTreeMap<&str, BTreeMap<PartitionId, Assignment<'_>>> = BTreeMap::new();
         let mut sealed = Vec::new();
-        let mut diverged: BTreeSet<&str> = BTreeSet::new();
+        let mut diverged: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         let yield_budget = YieldBudget::new(io);
         for (&topic_id, mirrored) in &image.mirrors.topics {
             let topic = &image.topics[&topic_id];
             yield_budget.spend(1 + topic.partitions.len() / 16).await;
-            if rounds::has_stop(image, topic_id, &[StopReason::Diverged]) {
-                diverged.extend(mirrored.mirror.as_deref());
+            if let Some(name) = &mirrored.mirror
+                && rounds::has_stop(image, topic_id, &[StopReason::Diverged])
+            {
+                diverged.entry(name).or_default().push(&topic.name);
             }
             for (partition, state) in (0..).zip(&topic.partitions) {
                 if state.leader != mirroring.core.config().node_id || mirroring.core.shard_of_state(state) != io.core()
@@ -264,11 +292,13 @@ impl Supervisor {
         yield_budget.spend(image.mirrors.topics.size()).await;
         mirroring.core.shard().mirror_reports.has_own_topics.set(has_own_topics(image));
         sealer.assign(sealed);
+        let undamaged = undamaged_mirrors(&mirroring, image, &diverged).await;
+        mirroring.core.shard().mirror_reports.set_undamaged_mirrors(undamaged.clone());
         let mut copiers = BTreeMap::new();
         for (name, mirror) in image.mirrors.all.iter().filter(|(_, mirror)| !mirror.settings.is_paused) {
             let Some(assignments) = copied.remove(name.as_str()) else { continue };
             let copier = self.copiers.remove(&mirror.id).unwrap_or_else(|| Copier::start(&mirroring, name, mirror));
-            copier.configure(&mirror.settings, diverged.contains(name.as_str()));
+            copier.configure(&mirror.settings, !undamaged.contains(name));
             copier.assign(&assignments);
             copiers.insert(mirror.id, copier);
         }

@@ -166,6 +166,11 @@ impl PartitionCopy {
         self.stage == Stage::Copying
     }
 
+    /// Returns true if the source has deleted every local offset, so that the next response empties the log (M7).
+    pub fn is_resuming(&self) -> bool {
+        matches!(self.stage, Stage::Resume(_))
+    }
+
     /// Returns the offset to which the local log start must advance, as far as the log is committed (M6).
     pub fn wanted_start(&self) -> i64 {
         self.source_start

@@ -113,6 +113,8 @@ struct Findings {
     offsets_round: (u32, u32),
     /// See [`PendingRound::starts`]. They are those of the last completed round, if the mirror copies groups.
     released_starts: Rc<BTreeMap<PartitionId, i64>>,
+    /// The source's log start offsets in the last round that could trust it in everything.
+    trusted_starts: Rc<BTreeMap<PartitionId, i64>>,
     promotion_wait: Option<String>,
 }
 
@@ -205,6 +207,9 @@ impl Runner {
             let ids = image.mirrors.topics_of(&self.name).flat_map(|(id, _)| partitions_of(&image, id));
             let starts = self.findings.borrow().released_starts.clone();
             let progress = progress::ask_and_release(&self.mirroring, &image, ids, &starts).await;
+            let trusted = self.findings.borrow().trusted_starts.clone();
+            let blocked = progress.iter().filter(|(_, it)| it.needs_deletion).map(|(id, _)| *id);
+            progress::ask_and_release(&self.mirroring, &image, blocked, &trusted).await;
             let waiting = offsets::store_when_reached(&self, &image, &progress).await;
             let Some(mut snapshot) = reporter.report(&self, &image, &progress, waiting).await else { break };
             self.add_access(&image, &mut snapshot.status);
@@ -347,6 +352,9 @@ impl Rounds {
         if survey.is_intact() {
             survey.starts.retain(|_, start| *start > 0);
             self.starts = Rc::new(std::mem::take(&mut survey.starts));
+        }
+        if survey.trust == Trust::Everything {
+            runner.findings.borrow_mut().trusted_starts = self.starts.clone();
         }
         if mirror.settings.groups.is_none() && survey.trust == Trust::Everything {
             starts = self.starts.clone();

@@ -81,6 +81,27 @@ fn oldest_records_are_deleted_first() {
     assert!(starts[3] == 0 || starts[2] >= 90, "the newest records must be kept: {starts:?}");
 }
 
+#[test]
+fn a_topic_without_a_retention_limit_loses_no_records() {
+    let for_ever = i64::MAX.to_string();
+    for (default_ms, topic) in [("604800000", Some("-1")), ("604800000", Some(for_ever.as_str())), ("-1", None)] {
+        let world = Rc::new(World::new(1, Faults::none()));
+        let node = world.add_node();
+        let settings = Settings::new(1, [("log.retention.ms".to_owned(), default_ms.into())].into()).expect("valid");
+        let mut configs = vec![("segment.ms", "1000")];
+        configs.extend(topic.map(|ms| ("retention.ms", ms)));
+        let broker = Broker::start(world, node, NodeConfig { settings, ..config(LIMIT) }, 1, &configs);
+        let rejected = (0..400).find(|number| broker.append_keyed(broker.id(0), *number) != ErrorCode::None);
+        assert_eq!(broker.offset_at(0, -2, false).offset, 0, "with {configs:?}");
+        assert!(rejected.is_some() && broker.disk_usage() <= LIMIT);
+
+        broker.set_topic_config("retention.bytes", "1000000000");
+        broker.world.run_for(Duration::from_secs(10));
+        assert!(broker.offset_at(0, -2, false).offset > 0, "any limit allows the deletion");
+        assert_eq!(broker.append_keyed(broker.id(0), 400), ErrorCode::None);
+    }
+}
+
 /// A producer that outpaces segment deletion must wait for it.
 #[test]
 fn disk_limit_is_never_exceeded() {

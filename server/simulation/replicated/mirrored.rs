@@ -3,6 +3,7 @@
 
 pub(crate) mod disasters;
 mod faults;
+mod held_copies;
 pub(crate) mod hostile;
 mod obstacles;
 mod old_kafka;

@@ -223,6 +223,25 @@ fn a_full_disk() {
 }
 
 #[test]
+#[ignore = "long"]
+fn a_topic_without_a_retention_limit_holds_its_space_at_max_disk() {
+    let folder = Folder::new("explain-ledger");
+    let broker = single_broker(&folder, &[["--max-disk", "128MiB"]]);
+    let cli = &Cli::new(broker.address);
+    let line = [vec![b'x'; 100_000], vec![b'\n']].concat();
+    cli.run("topic create ledger --partitions 1 --config retention.ms=-1 --config segment.bytes=1048576")
+        .expect_status(0);
+    cli.run_with_input("topic produce ledger", &line.repeat(50)).expect_status(0);
+    // The whole flood stays in its active segment.
+    cli.run("topic create flood --partitions 1").expect_status(0);
+    let is_rejected =
+        |_| cli.run_with_input("topic produce flood --timeout 2s", &line.repeat(100)).stderr.contains("--max-disk");
+    assert!((0..30).any(is_rejected), "the broker does not reach its limit");
+    let explanation = cli.run("explain 0").expect_status(3).stdout;
+    assert!(explanation.contains("held by flood (") && explanation.contains(") and ledger (4.8 MiB)"), "{explanation}");
+}
+
+#[test]
 fn every_command_names_a_wrong_advertised_address() {
     let folder = Folder::new("explain-advertised");
     let broker = single_broker(&folder, &[["--advertise", "127.0.0.1:1"]]);

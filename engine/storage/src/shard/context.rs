@@ -72,6 +72,8 @@ pub(crate) struct ShardContext {
     /// Notified when a handover no longer pauses the producers of a partition, whether or not the leader has changed.
     pub(super) pause_ended: Notify,
     pub(super) shutdown_step: Cell<ShutdownStep>,
+    /// The names of the mirrors that run and have found no damage of their source (mirroring M26).
+    pub(super) undamaged_mirrors: RefCell<BTreeSet<String>>,
 }
 
 /// The effect that the controlled shutdown of a broker in a cluster has on producers so far.

@@ -393,6 +393,8 @@ pub struct MirrorProgress {
     pub behind_ms: Option<u64>,
     /// The reason why the partition makes no progress, as a clause.
     pub problem: Option<String>,
+    /// True if the copy cannot continue before its log start has followed the source's (mirroring M6).
+    pub needs_deletion: bool,
 }
 engine_runtime::link::field::fields!(MirrorProgress {
     start,
@@ -404,7 +406,9 @@ engine_runtime::link::field::fields!(MirrorProgress {
     checked_epoch,
     is_sealed,
     behind_ms,
-    problem
+    problem,
+    #[since(V4)]
+    needs_deletion
 });
 
 /// A follower's request for the log state at an offset.

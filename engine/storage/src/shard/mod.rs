@@ -268,6 +268,7 @@ impl Shard {
             cache_pool: start.cache_pool,
             transaction_ends: start.transaction_ends,
             pause_ended: Notify::default(),
+            undamaged_mirrors: RefCell::default(),
             shutdown_step: Cell::default(),
             io: start.io,
             settings: start.settings,

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use engine_storage::shard::message::PartitionId;
 use testkit::Fetch;
+use wire::protocol::Records;
 use wire::protocol::messages::fetch::FetchResponse;
-use wire::protocol::{ErrorCode, Records};
 use wire::record::{Scratch, batches};
 
 use super::features::Feature;
@@ -22,8 +22,6 @@ pub(super) struct DeadLetters {
     found: BTreeSet<(String, i32, i64)>,
     /// The next offset to read in each partition of the queue.
     positions: BTreeMap<i32, i64>,
-    /// True if `--max-disk` has deleted dead letters.
-    is_truncated: bool,
 }
 
 impl DeadLetters {
@@ -37,9 +35,10 @@ impl DeadLetters {
         let exists = |(id, offset): &&(PartitionId, i64)| {
             history.exists(*id) && *offset >= history.offsets(*id).start && !history.may_be_compacted_at(*id, *offset)
         };
-        let (id, offset) = self.rejected.iter().filter(exists).find(|(id, offset)| {
-            !self.is_truncated && !self.found.contains(&(history.topic_name(*id).to_owned(), id.partition, *offset))
-        })?;
+        let (id, offset) =
+            self.rejected.iter().filter(exists).find(|(id, offset)| {
+                !self.found.contains(&(history.topic_name(*id).to_owned(), id.partition, *offset))
+            })?;
         Some(format!("no dead letter for offset {offset} of {}", history.name(*id)))
     }
 
@@ -65,8 +64,6 @@ impl DeadLetters {
             let reply = router.request(view.leader, request, 17).await?;
             let response: FetchResponse<'_> = reply.message();
             let data = response.responses.first().and_then(|topic| topic.partitions.first()).ok_or(ConnectionLost)?;
-            self.is_truncated |=
-                data.error_code == ErrorCode::OffsetOutOfRange.code() && workload.has(Feature::MaxDisk);
             require(data.error_code == 0)?;
             let bytes: Vec<u8> = data.records.iter().flat_map(Records::slices).collect::<Vec<_>>().concat();
             for batch in batches(&bytes).map(|batch| batch.expect("the batch is complete")) {

@@ -1,8 +1,8 @@
 //! The checker's rule for `--max-disk`, which it computes from the files on the simulated disks.
 //!
-//! The limit may delete records of a topic without tiered storage while a broker that has a replica is near the limit, or
-//! its disk is full. A replica that was moved to the broker although it did not fit does not count, because the move
-//! must not have happened.
+//! The limit may delete records of a topic with a retention limit and without tiered storage while a broker that has a
+//! replica is near the limit, or its disk is full. A replica that was moved to the broker although it did not fit does
+//! not count, because the move must not have happened.
 
 use std::collections::BTreeMap;
 use std::path::Path;

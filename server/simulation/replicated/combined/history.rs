@@ -58,6 +58,11 @@ impl DeletionRules {
             _ => {}
         }
     }
+
+    /// Returns true if the topic may have had a retention limit, without which `--max-disk` deletes nothing.
+    fn may_have_limit(&self) -> bool {
+        self.retention_ms.or(self.retention_bytes).is_some()
+    }
 }
 
 /// A record that a producer has tried to write.
@@ -334,7 +339,8 @@ impl History {
         let mut causes = Vec::new();
         for (offset, record) in partition.offsets.range(partition.start..start) {
             let sent_ms = self.records[*record].sent.sent_ms;
-            if *offset < partition.requested_start || sent_ms < partition.disk_limit_ms || rules.drops_remote_tier {
+            let is_displaced = sent_ms < partition.disk_limit_ms && rules.may_have_limit();
+            if *offset < partition.requested_start || is_displaced || rules.drops_remote_tier {
                 continue;
             }
             let is_old = rules.retention_ms.is_some_and(|limit| now_ms - sent_ms > limit || self.has_wrong_clocks);

@@ -78,7 +78,8 @@ impl Layout {
         let mut topics: Vec<_> = TOPICS.into_iter().map(topic).collect();
         let has_max_disk = features.has(Feature::MaxDisk);
         if has_max_disk {
-            let configs = vec![("retention.ms", "-1"), ("internal.segment.bytes", "131072"), ANY_TIMESTAMP];
+            let configs =
+                vec![("retention.ms", "-1"), DISTANT_LIMIT, ("internal.segment.bytes", "131072"), ANY_TIMESTAMP];
             topics.push(TopicLayout { name: ARCHIVE, replicas: min_replicas, configs });
         }
         if features.has(Feature::DeadLetters) {
@@ -118,6 +119,8 @@ impl Layout {
 
 /// Lets a broker whose clock is behind accept records.
 const ANY_TIMESTAMP: (&str, &str) = ("message.timestamp.after.max.ms", "999999999999");
+/// A retention limit that no log reaches. It lets `--max-disk` delete records.
+const DISTANT_LIMIT: (&str, &str) = ("retention.bytes", "1000000000000");
 pub(super) const RELAXED: (&str, &str) = ("durability", "relaxed");
 
 fn choose_configs(rng: &mut TestRng, features: &Features, name: &str) -> Vec<(&'static str, &'static str)> {
@@ -142,6 +145,8 @@ fn choose_configs(rng: &mut TestRng, features: &Features, name: &str) -> Vec<(&'
     }
     if features.has(Feature::RetentionBySize) && rng.one_in(2) {
         configs.push(("retention.bytes", *rng.pick(&["3000", "10000"])));
+    } else if features.has(Feature::MaxDisk) && name == EVENTS {
+        configs.push(DISTANT_LIMIT);
     }
     if features.has(Feature::RetentionByTime) && rng.one_in(2) {
         configs.push(("retention.ms", *rng.pick(&["4000", "15000"])));

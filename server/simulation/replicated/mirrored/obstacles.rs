@@ -251,6 +251,7 @@ fn a_copy_pauses_at_max_disk_unless_the_cluster_has_only_copies() {
         }
         // With the default size, the whole copy is in its active segment.
         pair.source.create_topic(TOPIC, &[1], if has_own_topic { &[] } else { &SMALL_SEGMENTS });
+        pair.source.set_config("retention.ms", "-1");
         pair.source.produce_to(TOPIC, 30, 400_000);
         pair.mirror.create_mirror(settings(".*"));
         if has_own_topic {

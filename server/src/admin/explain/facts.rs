@@ -107,6 +107,8 @@ pub(in crate::admin) struct DirFacts {
     pub is_offline: bool,
     /// The free and the total bytes of the file system.
     pub space: Option<(i64, i64)>,
+    /// The size of each topic's replicas in bytes. Empty if only one topic was read.
+    pub topic_bytes: BTreeMap<String, i64>,
 }
 
 /// The state of a node, as all tools name it.

@@ -529,10 +529,19 @@ impl<'c> Survey<'c> {
         let responses = in_parallel(asked, |id| self.client_for(*id).log_dirs_of(*id, topic));
         for (id, dirs) in responses {
             let Some(dirs) = self.note(&format!("The directories of node {id}"), dirs) else { continue };
-            let facts = dirs.iter().map(|dir| DirFacts {
-                path: dir.path.clone(),
-                is_offline: dir.error.is_some(),
-                space: dir.usable_bytes.zip(dir.total_bytes),
+            let facts = dirs.iter().map(|dir| {
+                let mut topic_bytes = BTreeMap::new();
+                if topic.is_none() {
+                    dir.replicas
+                        .iter()
+                        .for_each(|it| *topic_bytes.entry(it.topic.clone()).or_default() += it.size_bytes);
+                }
+                DirFacts {
+                    path: dir.path.clone(),
+                    is_offline: dir.error.is_some(),
+                    space: dir.usable_bytes.zip(dir.total_bytes),
+                    topic_bytes,
+                }
             });
             self.facts.nodes.entry(id).or_default().dirs = facts.collect();
             for replica in dirs.into_iter().flat_map(|dir| dir.replicas).filter(|it| !it.is_future) {

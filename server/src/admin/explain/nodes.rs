@@ -1,5 +1,8 @@
 //! The rules for nodes and for the controller quorum.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
 use corelog_broker::iops_monitor::iops_remedy;
 
 use super::command::{Command, Subject};
@@ -60,6 +63,18 @@ pub(super) fn clauses(counts: [usize; 3]) -> Vec<String> {
     let conditions =
         counts.into_iter().zip(["offline", "below min ISR", "under-replicated"]).filter(|(amount, _)| *amount > 0);
     conditions.map(|(amount, condition)| format!("{} {condition}", count_is(amount, "partition"))).collect()
+}
+
+/// Returns a sentence with the topics that hold the space in those `dirs` that have one of the `paths`.
+fn largest_topics(dirs: &[DirFacts], paths: &[&String]) -> Option<String> {
+    let mut sums = BTreeMap::<&str, i64>::new();
+    for (topic, bytes) in dirs.iter().filter(|dir| paths.contains(&&dir.path)).flat_map(|dir| &dir.topic_bytes) {
+        *sums.entry(topic).or_default() += bytes;
+    }
+    let mut topics = Vec::from_iter(sums.into_iter().filter(|(_, bytes)| *bytes > 0));
+    topics.sort_by_key(|(_, bytes)| Reverse(*bytes));
+    let named = join(topics.iter().map(|(topic, bytes)| format!("{topic} ({})", size(*bytes))));
+    (!topics.is_empty()).then(|| format!("The space of the topics is held by {named}."))
 }
 
 pub(super) fn no_quorum(facts: &Facts) -> Option<Finding> {
@@ -445,13 +460,16 @@ impl Node<'_> {
             ),
             () if faults.full_dirs.is_empty() && !rejecting.is_empty() => Some(
                 Finding::new(cause, format!("{effect}, because it has reached --max-disk."))
+                    .details(largest_topics(dirs, &rejecting))
                     .detail("It has no old segments left that it may delete. Other files in its directories count too.")
-                    .detail("So do compacted copies of a mirror, in whose favour it deletes no local record.")
+                    .detail("It deletes nothing from a topic that is only compacted or has no retention limit.")
+                    .detail("A mirror's copy keeps its records if it is stopped or paused, or its source is damaged.")
                     .step("raise --max-disk, or remove other files, topics or records", Command::ListTopics),
             ),
             () if faults.rejects_writes || !rejecting.is_empty() => Some(
                 Finding::new(cause, format!("{effect}, because its disk is full."))
                     .details(full)
+                    .details(largest_topics(dirs, &rejecting))
                     .details(rejecting.is_empty().then(|| "The full disk is that of its journal.".to_owned()))
                     .step(free_space, Command::ListTopics),
             ),

@@ -378,6 +378,7 @@ fn directories_are_offline_nearly_full_or_full() {
         path: "/d".into(),
         is_offline,
         space: Some((free_gib << 30, 100 << 30)),
+        ..DirFacts::default()
     };
     let none = StorageFaults::default;
     let refusing = || StorageFaults { rejects_writes: true, ..none() };

@@ -117,6 +117,11 @@ pub struct Retention {
 impl Retention {
     /// Retention without a time or size limit.
     pub(crate) const UNLIMITED: Retention = Retention { ms: -1, bytes: -1, by_record_time: false };
+
+    /// Returns true if there is a time or a size limit. Like −1, the largest value stands for no limit.
+    pub(crate) fn is_limited(self) -> bool {
+        [self.ms, self.bytes].iter().any(|limit| (0..i64::MAX).contains(limit))
+    }
 }
 
 /// A topic's compaction settings. Times are in milliseconds.

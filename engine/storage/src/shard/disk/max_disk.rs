@@ -12,6 +12,7 @@
 //!
 //! Invariants:
 //! - Records are deleted only as far as the usage would exceed the mark after all harmless remedies have finished.
+//! - A topic without a retention limit loses no record, nor does a mirror's copy unless its source is undamaged.
 //! - An only copy of records is deleted only as far as the usage would exceed the mark without those partitions.
 //! - No copy is admitted before the other files have been measured.
 //! - Plans, the check during a move and the pause of a copy all use `LimitUsage::space_for_replicas`.
@@ -186,6 +187,21 @@ pub(in crate::shard) fn is_mirrored(context: &ShardContext, id: PartitionId) -> 
         return false;
     }
     context.image.borrow().mirrors.is_following(id)
+}
+
+/// Returns true if the partition follows a source in which its mirror has found no damage (mirroring M25).
+pub(in crate::shard) fn has_undamaged_source(context: &ShardContext, id: PartitionId) -> bool {
+    let image = context.image.borrow();
+    let mirror = image.mirrors.topics.get(&id.topic_id).and_then(|topic| topic.mirror.as_ref());
+    is_mirrored(context, id) && mirror.is_some_and(|name| context.undamaged_mirrors.borrow().contains(name))
+}
+
+/// Returns true if `--max-disk` may delete the partition's oldest records. The log must have a retention limit, or an
+/// undamaged source. No retention applies to a mirror's copy before its cut, so any other copy keeps its records.
+fn may_delete_records(context: &ShardContext, id: PartitionId) -> bool {
+    let is_expendable =
+        |it: &Partition| it.log.borrow().config().retention.is_limited() || has_undamaged_source(context, id);
+    context.partitions.borrow().get(&id).is_some_and(|it| it.allows_disk_limit_deletion() && is_expendable(it))
 }
 
 #[derive(Default, Clone, Copy)]
@@ -508,9 +524,10 @@ impl MaxDiskEnforcer {
                 new_replica_bytes = usage.copies,
                 mirrored_bytes = usage.mirrored,
                 "--max-disk is reached and no segment can be deleted; rejecting produce requests until space is \
-                 available. Raise --max-disk, or delete topics or records. Active segments are not deleted to free \
-                 space, so a smaller segment.bytes may also help. For tiered topics, see `corelog remote status`. No local \
-                 record is deleted in favour of the copies of a mirror, so delete a compacted copy or its mirror"
+                 available. Raise --max-disk, or delete topics or records; `corelog explain` names the largest \
+                 topics. Topics without a retention limit keep their records, and so do the copies of a mirror if \
+                 they are compacted, stopped or paused, or their source is damaged. Active segments are not deleted, \
+                 so a smaller segment.bytes may also help. For tiered topics, see `corelog remote status`"
             ),
             (true, false) => tracing::error!(
                 data_dirs,
@@ -607,8 +624,8 @@ impl MaxDiskEnforcer {
                 !is_temporary(&self.context, id)
                     && is_mirrored(&self.context, id) == (redundancy == Redundancy::Mirrored)
             };
-            let is_allowed = |it: &Partition| is_tiered || it.allows_disk_limit_deletion() && is_wanted();
-            partitions.get(&id).is_some_and(|partition| is_allowed(partition) && is_in_dirs(partition))
+            partitions.get(&id).is_some_and(is_in_dirs)
+                && (is_tiered || may_delete_records(&self.context, id) && is_wanted())
         };
         let (yield_budget, mut found) = (YieldBudget::new(&self.context.io), Vec::new());
         let all = logs(&self.context.partitions.borrow());
@@ -647,6 +664,10 @@ impl MaxDiskEnforcer {
         for Candidate { received_s, bytes: segment_bytes, end_offset, log, is_eviction } in candidates {
             if released >= bytes || !self.context.accepts_log_starts() {
                 break;
+            }
+            // The retention or the source may have changed since the segment was chosen.
+            if !is_eviction && !may_delete_records(&self.context, log.borrow().id) {
+                continue;
             }
             let mut state = log.borrow_mut();
             if state.is_deleted() || end_offset <= state.pending_start_offset() || end_offset > state.committed_end() {

@@ -23,7 +23,7 @@ use crate::shard::context::upcalls::{RequestRouter, Upcall};
 use crate::shard::disk::LogStore;
 use crate::shard::disk::disk_quota::DiskQuota;
 use crate::shard::disk::housekeeping::Housekeeper;
-use crate::shard::disk::max_disk::is_mirrored;
+use crate::shard::disk::max_disk::has_undamaged_source;
 use crate::shard::message::{ReclaimPart, Reply, Request};
 
 /// The pause between two rounds of requests to the leaders.
@@ -84,7 +84,8 @@ impl SpaceReclaimer {
             let partitions = self.context.partitions.borrow();
             let partition = partitions.get(&id).filter(|it| it.is_assigned())?;
             let log = partition.log.borrow();
-            let is_copy = !log.is_tiered() && partition.allows_disk_limit_deletion() && is_mirrored(&self.context, id);
+            let is_copy =
+                !log.is_tiered() && partition.allows_disk_limit_deletion() && has_undamaged_source(&self.context, id);
             let is_relevant = is_copy
                 || log.is_tiered()
                 || partition.is_internal() && log.disk_usage().sealed_bytes_below(i64::MAX) > 0;

@@ -21,6 +21,7 @@ use crate::log::partition::reader::ReadOutcome;
 use crate::log::partition::replication::filler;
 use crate::shard::Shard;
 use crate::shard::context::upcalls::ReplicaEvents;
+use crate::shard::disk::max_disk::has_undamaged_source;
 use crate::shard::message::{DiskRequest, Produced, Request};
 use crate::shard::partition::data_dirs::CopyAdmission;
 use crate::shard::partition::waiters::Waiter;
@@ -68,7 +69,7 @@ pub enum Refusal {
     /// The partition's disk is full or has failed.
     #[error("the local disk is full or cannot be written")]
     Storage,
-    /// The batch would bring a cluster with topics of its own too close to `--max-disk` (M25).
+    /// The batch would bring a cluster with topics of its own or a damaged source too close to `--max-disk` (M25).
     #[error(
         "the copy is paused, because --max-disk has no space for it; raise --max-disk, or delete topics or records"
     )]
@@ -193,11 +194,11 @@ impl Shard {
     ) -> Result<i64, Refusal> {
         let size = batch.total_size();
         self.wait_for_direct_writes(at).await?;
-        let mut has_own_topics = self.mirror_reports.has_own_topics.get();
+        let mut may_pause = self.mirror_reports.has_own_topics.get() || !has_undamaged_source(&self.context, at.id);
         if planted!(MirrorDisplacesOwnRecords) {
-            has_own_topics = false;
+            may_pause = false;
         }
-        if has_own_topics {
+        if may_pause {
             self.admit_below_max_disk(at, size).await?;
         }
         while !self.try_admit(at.id, size) {

@@ -4,7 +4,7 @@
 //! `produce::mirrored`, and keep their knowledge of the source in a [`CopyReport`].
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::{Rc, Weak};
 
 use engine_runtime::io::Instant;
@@ -38,6 +38,8 @@ pub struct CopyReport {
     pub problem: RefCell<Option<Rc<str>>>,
     /// The source's log start offset before it gave the group offsets that are stored here (M6).
     pub released_start: Cell<i64>,
+    /// See [`MirrorProgress::needs_deletion`].
+    pub needs_deletion: Cell<bool>,
 }
 
 /// Holds the reports of a shard's mirrored partitions.
@@ -51,6 +53,11 @@ pub struct MirrorReports {
 impl MirrorReports {
     pub(in crate::shard) fn new(context: &Rc<ShardContext>) -> MirrorReports {
         MirrorReports { context: context.clone(), reports: RefCell::default(), has_own_topics: Cell::new(true) }
+    }
+
+    /// Names the mirrors that run and have found no damage of their source. `--max-disk` trims only their copies (M25).
+    pub fn set_undamaged_mirrors(&self, names: BTreeSet<String>) {
+        self.context.undamaged_mirrors.replace(names);
     }
 
     /// Returns a new report for a partition. It counts until it is dropped or replaced.
@@ -89,6 +96,7 @@ impl MirrorReports {
             is_sealed: !partition.is_mirroring(),
             behind_ms: caught_up_at.map(|at| self.context.io.coarse_now().since(at).as_millis() as u64),
             problem: report.problem.borrow().as_deref().map(str::to_owned),
+            needs_deletion: report.needs_deletion.get(),
         })
     }
 }

@@ -124,8 +124,8 @@ pub struct Serve {
     #[arg(long, value_name = "SIZE", help_heading = "Storage")]
     journal: Option<String>,
     /// Disk usage limit, as a size (800GiB) or a percentage of the filesystem (90%). To stay below it, the broker
-    /// deletes the oldest segments before their retention expires. When it leads a partition, the followers delete the
-    /// same records [default: no limit]
+    /// deletes the oldest segments before their retention expires, except in topics without a retention limit. When it
+    /// leads a partition, the followers delete the same records [default: no limit]
     #[arg(long, value_name = "SIZE|PERCENT%", help_heading = "Storage")]
     max_disk: Option<String>,
     /// CPU numbers to run on, such as 0-3,6. Each runs one shard: a thread that serves some of the partitions. Without

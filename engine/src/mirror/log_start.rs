@@ -52,8 +52,6 @@ pub(super) fn allowed_start(
     }
     let allowed = partition.start_hold.allowed_start(mirroring.io().coarse_now(), wanted, released);
     if empties_log && allowed < wanted {
-        // The source has no batch left to compare, so a round need not wait for that check (M10).
-        partition.report.checked_epoch.set(Some(partition.copy.source_epoch()));
         return Err(DELETION_WAITS);
     }
     Ok(allowed.min(source_start))

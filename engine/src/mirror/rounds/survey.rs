@@ -241,7 +241,11 @@ async fn compare(
             Some(local) if local.checked_epoch == Some(lookup.leader.1) => drop(verified.insert(lookup.id)),
             Some(local) if local.committed_end == 0 => {}
             Some(local) => {
-                survey.unchecked.extend((!verified.contains(&lookup.id)).then_some(lookup.id.topic_id));
+                // A leader that waits for this round to allow its skip has no batch left to compare (M7).
+                let must_skip = local.needs_deletion && starts.get(&lookup.id).is_some_and(|it| *it >= local.end);
+                if !must_skip && !verified.contains(&lookup.id) {
+                    survey.unchecked.insert(lookup.id.topic_id);
+                }
                 let epoch = image.mirrors.position(lookup.id).last_epoch(local.committed_end, None);
                 // A leader cannot answer for an epoch after its own, so the partition never finishes its check.
                 survey.diverged.extend((0..epoch).contains(&lookup.leader.1).then_some(lookup.id.topic_id));

@@ -211,7 +211,8 @@ pub struct Serve {
     /// means standard output [default: standard output if client authentication or ACLs are enabled]
     #[arg(long, value_name = "FILE|-|off", help_heading = "Security")]
     audit_log: Option<PathBuf>,
-    /// Allow listening on non-loopback addresses without encryption and authentication
+    /// Allow listening on non-loopback addresses without encryption and authentication, sending a password to such an
+    /// address without encryption, and serving the metrics of a secured node to every local user
     #[arg(long, help_heading = "Security")]
     insecure: bool,
     /// Object store for topics with remote.storage.enable=true: file:///DIRECTORY, s3://BUCKET/PREFIX,

@@ -5,13 +5,14 @@
 //! - **M16** A round *holds* a denial of Write to every user before it adds a permission. The controller seals only if
 //!   the operator has decided on the held denial, and accepts no ACL afterwards.
 //! - **M26** A round asks the source's *active controller* for its epoch and offset, and stores them in the metadata.
-//!   If either has stepped back, the source stays damaged *until the operator accepts it*.
+//!   If either has stepped back, or a later epoch has begun within the stored offsets, the source stays damaged *until
+//!   the operator accepts it*.
 //!
 //! # Abstractions
 //!
 //! The source has one permission and one denial, and loses no record in its restore. A round reads the ACLs together
-//! with the controller's offset, and applies them in later steps. A restored source that has reached the stored epoch
-//! and offset before a round asks it is *unrecognizable*, and nothing is promised about it.
+//! with the controller's offset, and applies them in later steps. A restored source that shows none of those signs when
+//! a round asks it is *unrecognizable*, and nothing is promised about it.
 
 use stateright::{Model, Property};
 
@@ -29,6 +30,7 @@ pub mod bug {
         3 ASKS_BROKER "offset-of-lagging-broker" "M26: a round takes the offset of any broker";
         4 NEVER_ASKS "denial-dropped-unasked" "M16: sealing needs no decision on a held denial";
         5 ALLOWS_FIRST "permission-before-hold" "M16: a round adds the permission before it holds the denial";
+        6 IGNORES_START "epoch-start-ignored" "M26: a round does not ask where a later epoch has begun";
     }
 }
 use bug::*;
@@ -43,6 +45,8 @@ pub struct Cfg {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 struct Source {
     epoch: u8,
+    /// The offset before the first entry of `epoch`.
+    epoch_start: u8,
     offset: u8,
     allows: bool,
     denies: bool,
@@ -50,7 +54,7 @@ struct Source {
 
 impl Source {
     fn is_behind(self, (epoch, offset): (u8, u8)) -> bool {
-        self.epoch < epoch || self.offset < offset
+        self.epoch < epoch || self.offset < offset || (self.epoch > epoch && self.epoch_start < offset)
     }
 }
 
@@ -102,6 +106,7 @@ impl Cfg {
         s.has_shown_loss |= s.source.is_behind(s.newest_answer);
         s.newest_answer = (s.source.epoch, s.source.offset);
         s.is_damaged &= !self.bug(HEALS);
+        let answer = if self.bug(IGNORES_START) { Source { epoch_start: answer.offset, ..answer } } else { answer };
         s.is_damaged |= answer.is_behind(s.stored) && !self.bug(IGNORES_STEP);
         s.round = None;
         if !s.is_damaged {
@@ -125,6 +130,7 @@ impl Cfg {
             }
             Action::Elect if can_write && s.source.epoch < MAX_EPOCH => {
                 s.source.epoch += 1;
+                s.source.epoch_start = s.source.offset;
                 s.source.offset += 1;
             }
             Action::BackUp if s.backup.is_none() => s.backup = Some(s.source),

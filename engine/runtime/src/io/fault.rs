@@ -20,7 +20,7 @@ const EXHAUSTION_RETRY_DELAY: Duration = Duration::from_millis(100);
 const RETRIES_PER_WARNING: u64 = 600;
 
 /// The codes by which the kernel says that a file is missing, damaged or unusable.
-const FILE_ERRORS: [i32; 16] = [
+const FILE_ERRORS: [i32; 17] = [
     libc::EIO,
     // A medium error, a failed integrity check of the device, and two forms of a corrupt filesystem.
     libc::ENODATA,
@@ -29,6 +29,7 @@ const FILE_ERRORS: [i32; 16] = [
     libc::EUCLEAN,
     libc::ENOENT,
     libc::EEXIST,
+    libc::EBUSY,
     libc::EISDIR,
     libc::ENOTDIR,
     libc::ENOTEMPTY,

@@ -23,7 +23,8 @@ const MAX_WAIT_RATIO: u32 = 4;
 /// The problem of a partition that [`Backlogs`] finds stalled.
 pub(super) const STALLED: &str = "the source has more records, but none has been copied for over a minute; if the \
                                   source has a quota for the mirror, the largest batch must fit into ten seconds of \
-                                  it; otherwise check --rate, the network and the source's log";
+                                  it; otherwise check whether a local disk is full, and then --rate, the network and \
+                                  the source's log";
 
 /// Returns the ids of all partitions of a topic.
 pub(super) fn partitions_of(

@@ -530,6 +530,8 @@ fn a_failover_ends_on_full_disks() {
     pair.mirror.move_to(&[1, 2, 3]);
     pair.assert_equal(TOPIC);
     pair.source.produce_to(TOPIC, 100, 400_000);
+    // The leadership rotates, and each leader starts without a problem. The status then reports the stall.
+    pair.world.run_for(ms(30_000));
     pair.mirror.wait_for_problem("disk is full");
     pair.source.crash(1, CrashKind::Kill);
     pair.mirror.fail_over();

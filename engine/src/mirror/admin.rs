@@ -96,6 +96,11 @@ pub async fn serve(mirroring: &Rc<Mirroring>, request: MirrorRequest) -> Result<
             let copying = image.mirrors.all.values().filter(|it| it.settings.copies_acls && !it.is_final);
             return Ok(json(&Vec::from_iter(copying.map(|mirror| &mirror.source_cluster_id))));
         }
+        MirrorRequest::EpochStart => {
+            let stopping =
+                || ApiError::new(ErrorCode::RequestTimedOut, "This broker is shutting down; try another one.");
+            return Ok(json(&mirroring.core.term_start().await.ok_or_else(stopping)?));
+        }
         MirrorRequest::Mirror(name, action) => (name, action),
     };
     check_name(&name).map_err(invalid)?;

@@ -25,6 +25,9 @@ pub enum MirrorRequest {
     Cuts(String),
     /// Returns the ids of the clusters whose ACLs this cluster copies, as a list of strings (M16).
     AclSources,
+    /// Returns the controller's epoch in this broker's metadata, and an offset at or before which that epoch has begun,
+    /// as a pair of numbers (M26).
+    EpochStart,
     /// A request about the mirror with this name.
     Mirror(String, Action),
 }
@@ -108,7 +111,9 @@ impl MirrorRequest {
     /// Returns true if Describe on the cluster suffices. All other requests need Alter.
     pub fn is_description(&self) -> bool {
         match self {
-            MirrorRequest::Status | MirrorRequest::Cuts(_) | MirrorRequest::AclSources => true,
+            MirrorRequest::Status | MirrorRequest::Cuts(_) | MirrorRequest::AclSources | MirrorRequest::EpochStart => {
+                true
+            }
             MirrorRequest::Mirror(_, action) => matches!(action, Action::Topics(_) | Action::Denials),
         }
     }

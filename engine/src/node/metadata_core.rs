@@ -164,6 +164,13 @@ impl Core {
         self.0.image_notify.notify();
     }
 
+    /// Returns the controller's term in this node's metadata, and an offset at or before which that term has begun.
+    /// Returns `None` if the node is stopping.
+    pub async fn term_start(&self) -> Option<(u64, u64)> {
+        let read = async |core: Core| core.0.member.borrow().as_ref().map(|member| member.term_start());
+        self.call(self.config().metadata_core(), read).await?
+    }
+
     /// Waits until this core's metadata explains the errors that the shards have returned so far.
     ///
     /// A client asks for metadata after such an error. If it still found a deleted topic, it could keep its position

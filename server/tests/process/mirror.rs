@@ -294,6 +294,17 @@ fn a_takeover_needs_a_decision_on_each_denial_for_every_user() {
 #[test]
 #[ignore = "long"]
 fn a_restored_source_grants_no_revoked_permission_until_it_is_accepted() {
+    restore_source_after_a_revocation(false);
+}
+
+/// The entries of the restart outnumber the lost one, so the source's offset does not decrease.
+#[test]
+#[ignore = "long"]
+fn a_source_that_is_restored_from_a_snapshot_grants_no_revoked_permission() {
+    restore_source_after_a_revocation(true);
+}
+
+fn restore_source_after_a_revocation(is_snapshot: bool) {
     let flags = [WITH_ACLS.join(" "), "--set super.users=User:ANONYMOUS".to_owned()].join(" ");
     let Site { broker, cli, folder } = Site::start("mirror-restored-old", &flags);
     let new = Site::start("mirror-restored-new", &flags);
@@ -304,17 +315,27 @@ fn a_restored_source_grants_no_revoked_permission_until_it_is_accepted() {
     };
     cli.ok("topic create orders");
     cli.ok("acl set --user former --operation read --topic orders");
+    let back_up = || {
+        let copied = Command::new("cp").arg("-a").args([folder.data(), folder.path("backup")]).status();
+        assert!(copied.is_ok_and(|status| status.success()));
+    };
     broker.stop();
-    let copied = Command::new("cp").arg("-a").args([folder.data(), folder.path("backup")]).status();
-    assert!(copied.is_ok_and(|status| status.success()));
+    if !is_snapshot {
+        back_up();
+    }
     let source = start_source();
+    if is_snapshot {
+        source.signal("-STOP");
+        back_up();
+        source.signal("-CONT");
+    }
     Cli::new(source.address).ok("acl delete --user former --yes");
     new.cli.ok("mirror create m --topics orders --acls");
     new.cli.ok("mirror sync m");
     source.stop();
-    fs::remove_dir_all(folder.data()).unwrap();
-    fs::rename(folder.path("backup"), folder.data()).unwrap();
-    let _source = start_source();
+    fs::remove_dir_all(folder.data()).expect("the folder is writable");
+    fs::rename(folder.path("backup"), folder.data()).expect("the folder is writable");
+    let source = start_source();
 
     let is_granted = || new.cli.ok("acl list").contains("former");
     await_some("the report of the restore", || {
@@ -326,6 +347,10 @@ fn a_restored_source_grants_no_revoked_permission_until_it_is_accepted() {
     new.cli.ok("mirror alter m --accept-source");
     new.cli.ok("mirror sync m");
     assert!(is_granted());
+    // An ordinary restart is no step back.
+    source.stop();
+    let _source = start_source();
+    new.cli.ok("mirror sync m");
 }
 
 #[test]

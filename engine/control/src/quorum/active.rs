@@ -59,6 +59,8 @@ pub(super) struct QuorumController {
     controller: Controller,
     /// The term of the last applied entry.
     applied_term: u64,
+    /// The index at which this node first applied that term. The term has begun at or before it.
+    applied_term_start: u64,
     delta: MetadataDelta,
     /// The metadata snapshot being received: its log index, the number of chunks so far, and the state built from them.
     receiving: Option<(u64, u32, Controller)>,
@@ -105,6 +107,7 @@ impl QuorumController {
             is_single_node,
             controller,
             applied_term: 0,
+            applied_term_start: 0,
             delta: MetadataDelta::default(),
             receiving: None,
             sessions,
@@ -139,6 +142,17 @@ impl QuorumController {
 
     pub(super) fn applied_term(&self) -> u64 {
         self.applied_term
+    }
+
+    /// Returns the term of the last applied entry, and an index at or before which that term has begun.
+    pub(super) fn applied_term_start(&self) -> (u64, u64) {
+        (self.applied_term, self.applied_term_start)
+    }
+
+    fn set_applied_term(&mut self, index: u64, term: u64) {
+        if std::mem::replace(&mut self.applied_term, term) != term {
+            self.applied_term_start = index;
+        }
     }
 
     pub(super) fn term(&self) -> Option<u64> {
@@ -191,7 +205,7 @@ impl QuorumController {
             if records.iter().any(opens_forced_contest) {
                 self.contests_end_at = Some(self.io.now() + CONTEST_TIMEOUT);
             }
-            self.applied_term = term;
+            self.set_applied_term(index, term);
         }
         Ok(())
     }
@@ -215,7 +229,8 @@ impl QuorumController {
             self.receiving = Some((index, number + 1, controller));
         } else {
             self.delta.add_image_diff(self.controller.image(), controller.image());
-            (self.controller, self.applied_term) = (controller, term);
+            self.controller = controller;
+            self.set_applied_term(index, term);
         }
         Ok(())
     }

@@ -658,6 +658,7 @@ impl<'a> EventLoop<'a> {
             term.into_iter().for_each(|term| tracing::info!(term, "this node is the active controller"));
         }
         self.member.is_active.set(term.is_some());
+        self.member.term_start.set(active.applied_term_start());
         for (to, mut reply) in active.set_term(term) {
             if self.config.is_single_node() {
                 self.member.loopback.borrow_mut().hold(to.1, image.offset, reply);

@@ -171,6 +171,7 @@ pub struct Member {
     /// startup.
     published: Cell<Option<i64>>,
     pub(super) is_active: Cell<bool>,
+    pub(super) term_start: Cell<(u64, u64)>,
     /// The highest Raft index that is both committed and stored in this node's own log. Heartbeats report it as
     /// [`NodeHeartbeat::stored`].
     pub(super) stored: Cell<u64>,
@@ -300,6 +301,11 @@ impl Member {
     /// Returns the latest applied metadata image, all of which is committed.
     pub fn image(&self) -> Arc<MetadataImage> {
         self.image.borrow().clone()
+    }
+
+    /// Returns the term of the last applied entry, and an offset at or before which that term has begun.
+    pub fn term_start(&self) -> (u64, u64) {
+        self.term_start.get()
     }
 
     /// Returns true if this node believes that it is the active controller.

@@ -64,8 +64,8 @@ pub struct SourceHistory {
     pub epoch: i32,
     /// The high watermark of the metadata log.
     pub offset: i64,
-    /// True if a later report had a lower epoch or offset. Only the operator resets it, because a restored source
-    /// reaches its old offset again with other changes.
+    /// True if a later report had a lower epoch or offset, or an epoch that began below this offset. Only the operator
+    /// resets it, because a restored source reaches its old offset again with other changes.
     pub has_stepped_back: bool,
 }
 fields!(SourceHistory { epoch, offset, has_stepped_back });
@@ -73,7 +73,7 @@ fields!(SourceHistory { epoch, offset, has_stepped_back });
 impl SourceHistory {
     /// Returns the history after the source has reported `later`.
     pub fn followed_by(self, later: SourceHistory) -> SourceHistory {
-        if self.has_stepped_back || later.epoch < self.epoch || later.offset < self.offset {
+        if self.has_stepped_back || later.has_stepped_back || later.epoch < self.epoch || later.offset < self.offset {
             return SourceHistory { has_stepped_back: true, ..self };
         }
         later

@@ -5,6 +5,9 @@
 //! elected. The broker also delays the answer until its own metadata is as new, so the ACLs and configs that the round
 //! then reads through that connection are current.
 //!
+//! The entries of a restart can bring a restored source beyond the stored offset. Its new epoch has then begun at an
+//! offset that was committed before, which no election does.
+//!
 //! Invariant: the stored history is read before the source is asked, and the controller replaces only that value.
 
 use std::time::Duration;
@@ -21,7 +24,9 @@ use wire::protocol::messages::describe_quorum::{DescribeQuorumRequest, RequestPa
 
 use super::brokers::SourceBrokers;
 use super::{Runner, refused};
-use crate::mirror::admin::submit_one;
+use crate::mirror::Mirroring;
+use crate::mirror::admin::{ask_source, submit_one};
+use crate::mirror::api::MirrorRequest;
 use crate::mirror::source::{SourceConnection, describe};
 
 /// The topic name by which DescribeQuorum refers to the metadata log.
@@ -76,7 +81,7 @@ impl HistoryChecker {
             if before.is_none() && !connection.is_corelog() {
                 return Ok(None);
             }
-            let found = ask_controller(connection).await;
+            let found = ask_history(mirroring, connection, before).await;
             // Another broker may still reach the controller.
             connection.is_usable &= found.as_ref().err().is_none_or(is_denial);
             found.map(Some)
@@ -109,6 +114,22 @@ fn is_denial(error: &anyhow::Error) -> bool {
 
 fn unknown(error: &anyhow::Error) -> Verdict {
     Verdict::Unknown(format!("ACLs, configs and group offsets wait, because {}", describe(error)))
+}
+
+/// Returns the source's current history. That has stepped back if a later epoch has replaced entries of `before`.
+async fn ask_history(
+    mirroring: &Mirroring,
+    connection: &mut SourceConnection,
+    before: Option<SourceHistory>,
+) -> Result<SourceHistory> {
+    let found = ask_controller(connection).await?;
+    let Some(before) = before.filter(|before| found.epoch > before.epoch) else { return Ok(found) };
+    let (epoch, start): (i64, i64) = match ask_source(mirroring, connection, &MirrorRequest::EpochStart).await {
+        // Releases up to 0.3.0 do not know the request.
+        Err(error) if code_of(&error) == Some(ErrorCode::InvalidRequest) => return Ok(found),
+        answer => answer?,
+    };
+    Ok(SourceHistory { has_stepped_back: epoch > before.epoch.into() && start < before.offset, ..found })
 }
 
 async fn ask_controller(connection: &mut SourceConnection) -> Result<SourceHistory> {

@@ -38,9 +38,12 @@ pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<R
     let request: DescribeQuorumRequest<'_> = context.decode()?;
     let state = match authorize_cluster(broker, context, Operation::Describe) {
         Ok(()) => match broker.core.controller(ControllerRequest::DescribeQuorum).await {
-            Some(ControllerReply::DescribeQuorum(state)) => {
-                state.map(|state| state.unwrap_or_else(|| single_node_state(broker)))
+            Some(ControllerReply::DescribeQuorum(Ok(Some(state)))) => Ok(state),
+            Some(ControllerReply::DescribeQuorum(Ok(None))) => {
+                let (term, _) = broker.core.term_start().await.ok_or(ConnectionError::Stopping)?;
+                Ok(single_node_state(broker, term))
             }
+            Some(ControllerReply::DescribeQuorum(Err(error))) => Err(error),
             _ => return Err(ConnectionError::Stopping),
         },
         Err(rejected) => Err(rejected),
@@ -69,7 +72,7 @@ pub async fn describe(broker: &Rc<Broker>, context: &RequestContext) -> Result<R
     })
 }
 
-fn single_node_state(broker: &Broker) -> QuorumState {
+fn single_node_state(broker: &Broker, term: u64) -> QuorumState {
     let (id, applied, now_ms) = (broker.node_id(), broker.image().offset, broker.io().wall_clock_ms());
     let voter = NodeState {
         id,
@@ -79,7 +82,7 @@ fn single_node_state(broker: &Broker) -> QuorumState {
         last_contact_ms: now_ms,
         caught_up_ms: now_ms,
     };
-    QuorumState { leader: id, term: 1, committed: applied, nodes: vec![voter] }
+    QuorumState { leader: id, term, committed: applied, nodes: vec![voter] }
 }
 
 fn listeners_of(image: &MetadataImage, id: i32) -> Vec<Listener<'static>> {

@@ -228,6 +228,22 @@ fn check_all(snapshot: &DiskSnapshot, seeds: u64) {
 }
 
 #[test]
+fn a_lost_marker_hides_no_earlier_transaction() {
+    let snapshot = write_snapshot(1, true, 1_000);
+    let (world, node) = snapshot.restore(1);
+    // Offsets 0 to 2 are committed, and the marker at offset 7 aborts the next transaction.
+    let path = Path::new(FIRST_SEGMENT);
+    let mut content = snapshot.files[path].clone();
+    let marker_end: usize = batches(&content).flatten().take(8).map(|batch| batch.total_size()).sum();
+    content[marker_end - 1] ^= 1;
+    world.put_file(node, path, &content);
+    world.lose_file(node, &path.with_extension("txnindex")).expect("the segment has an aborted transaction");
+    let broker = Broker::start(world, node, config(), PARTITIONS, &[]);
+    let seen = broker.block_on(|core| read_partition(core, 0, snapshot.partitions[0].clone()));
+    assert_eq!(Vec::from_iter(seen.committed.range(..8).map(|(offset, _)| *offset)), [0, 1, 2]);
+}
+
+#[test]
 fn the_index_of_a_twin_loses_nothing() {
     check(&write_snapshot(1, true, 1_000), Damage::TwinIndexBlock, 1);
 }

@@ -530,17 +530,21 @@ pub(crate) async fn aborted_transactions(
     }
 }
 
+/// The payload of an `InvalidData` error of [`aborted_transactions`].
+#[derive(Debug, thiserror::Error)]
+#[error("cannot determine the aborted transactions between offsets {from} and {to} because of data corruption")]
+pub(crate) struct UnknownOutcomes {
+    pub from: i64,
+    to: i64,
+}
+
 /// Returns the aborted transactions in `found` unchanged, or fails if any entry is marked as unknown. Such an entry
 /// covers offsets where corruption makes it impossible to tell which transactions were aborted.
 fn reject_unknown(found: Vec<AbortedTransaction>) -> io::Result<Vec<AbortedTransaction>> {
-    match found.iter().find(|entry| entry.is_unknown()) {
+    match found.iter().filter(|entry| entry.is_unknown()).min_by_key(|entry| entry.first_offset) {
         Some(lost) => {
-            let (from, to) = (lost.first_offset, lost.last_offset);
-            let reason = format!(
-                "cannot determine the aborted transactions between offsets {from} and {to} because of data \
-                 corruption"
-            );
-            Err(io::Error::new(io::ErrorKind::InvalidData, reason))
+            let unknown = UnknownOutcomes { from: lost.first_offset, to: lost.last_offset };
+            Err(io::Error::new(io::ErrorKind::InvalidData, unknown))
         }
         None => Ok(found),
     }

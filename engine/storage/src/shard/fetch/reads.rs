@@ -19,8 +19,9 @@ use super::Fetcher;
 use crate::log::maintenance::log_state::LogState;
 use crate::log::partition::SharedLog;
 use crate::log::partition::gaps;
-use crate::log::partition::reader::{self, ReadBounds, ReadOutcome, WaitPolicy};
+use crate::log::partition::reader::{self, ReadBounds, ReadOutcome, UnknownOutcomes, WaitPolicy};
 use crate::log::producers::aborted;
+use crate::log::segment::chunk::batches_in;
 use crate::shard::message::{EpochEnd, EpochEndResult, LogStateRequest, Parts, Read, ReadFrom, ReadPart, Watcher};
 
 /// Maximum number of misses in one fetch. A miss is a wasted partition read: not even its first batch fits into the
@@ -298,7 +299,16 @@ impl Fetcher {
                 ReadPart { records, aborted_transactions, ..frame.clone() }
             }
             // Without the aborted transactions, the consumer cannot tell which records are committed.
-            Err(error) => read_failed(log, offset, &error),
+            Err(error) => {
+                let unknown = error.get_ref().and_then(|inner| inner.downcast_ref::<UnknownOutcomes>());
+                let decided_end = unknown.map(|it| it.from).filter(|from| *from < end).unwrap_or(offset);
+                let decided = records.iter().map(|chunk| batches_in(chunk, offset..decided_end));
+                let decided: Vec<_> = decided.filter(|chunk| !chunk.is_empty()).collect();
+                if decided.is_empty() {
+                    return read_failed(log, offset, &error);
+                }
+                Box::pin(self.with_aborted(log, offset, decided, frame)).await
+            }
         }
     }
 

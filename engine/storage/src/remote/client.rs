@@ -5,6 +5,7 @@
 
 use std::cell::Cell;
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,10 +21,11 @@ use super::index::RemoteChecksumRange;
 use super::manifest::{Checksum, has_other_format, unseal};
 use super::names;
 use super::validation::{Checked, TOO_LARGE, corrupt};
-use crate::log::segment::offset_index::ChecksumRange;
 
 /// The deadline of a request, to which a second is added for each 256 KiB.
 const TIMEOUT: Duration = Duration::from_secs(15);
+/// The most parts of one checksum range that [`StoreClient::corrupt_offsets`] returns.
+const MAX_CORRUPT_PARTS: usize = 8;
 /// The most pages that [`StoreClient::list`] reads for [`MAX_LISTED_NAMES`] names. They fit ten million delete markers.
 const MAX_LIST_PAGES: usize = 10_000;
 /// The time after which [`StoreClient::list`] asks for no further page.
@@ -176,15 +178,28 @@ impl StoreClient {
         range: RemoteChecksumRange,
         offset: i64,
     ) -> Option<(RemoteChecksumRange, Bytes)> {
-        let RemoteChecksumRange { from, to, length, crc, max_timestamp, .. } = range;
-        let bytes = self.get_unverified(name, range.position, length as usize).await.ok()?;
-        let whole = ChecksumRange { base_offset: from, end_offset: to, position: 0, length, crc, max_timestamp };
-        let mut intact = whole.verify(&bytes, 0).into_iter().filter(|part| part.is_intact).map(|part| part.range);
+        let RemoteChecksumRange { from, to, .. } = range;
+        let bytes = self.get_unverified(name, range.position, range.length as usize).await.ok()?;
+        let mut intact = range.split(&bytes).into_iter().filter(|part| part.is_intact).map(|part| part.range);
         let part = intact.find(|part| (part.base_offset..part.end_offset).contains(&offset))?;
         let bytes = bytes.slice_ref(part.bytes_in(&bytes, 0));
         // The store may have forged the offsets.
         let range = RemoteChecksumRange { from: part.base_offset.max(from), to: part.end_offset.min(to), ..range };
         range.validate_batches(&bytes).is_ok().then_some((range, bytes))
+    }
+
+    /// Reads `range` of the part `name`, which has failed its checksum. Returns the offsets of its corrupt batches, or
+    /// all of its offsets if it cannot tell.
+    pub(crate) async fn corrupt_offsets(&self, name: &str, range: RemoteChecksumRange) -> Vec<Range<i64>> {
+        let bytes = self.get_unverified(name, range.position, range.length as usize).await.unwrap_or_default();
+        let corrupt = range.split(&bytes).into_iter().filter(|part| !part.is_intact);
+        let corrupt = corrupt.map(|part| part.range.base_offset.max(range.from)..part.range.end_offset.min(range.to));
+        let mut corrupt: Vec<_> = corrupt.filter(|offsets| !offsets.is_empty()).take(MAX_CORRUPT_PARTS + 1).collect();
+        if !(1..=MAX_CORRUPT_PARTS).contains(&corrupt.len()) {
+            corrupt.clear();
+            corrupt.push(range.from..range.to);
+        }
+        corrupt
     }
 
     /// Like [`StoreClient::get`], for one piece.

@@ -11,6 +11,8 @@ use super::manifest::Entry;
 use super::validation::{Checked, MALFORMED, TOO_LARGE, require};
 use crate::log::maintenance::log_state::LogState;
 use crate::log::producers::aborted::AbortedTransaction;
+use crate::log::segment::offset_index::ChecksumRange;
+use crate::log::segment::salvage::RangePart;
 
 /// Whole batches under one CRC, within one part of an object. The range also covers any offsets before its first batch
 /// that compaction has removed, so it always ends with a batch.
@@ -33,6 +35,12 @@ pub struct RemoteChecksumRange {
 }
 
 impl RemoteChecksumRange {
+    /// Verifies this range's `bytes`, and splits them into intact and corrupt parts. Their positions refer to `bytes`.
+    pub(super) fn split(self, bytes: &[u8]) -> Vec<RangePart> {
+        let RemoteChecksumRange { from, to, length, crc, max_timestamp, .. } = self;
+        ChecksumRange { base_offset: from, end_offset: to, position: 0, length, crc, max_timestamp }.verify(bytes, 0)
+    }
+
     /// Checks that `bytes` are whole batches in offset order, and end with this range. Does not read their records.
     pub fn validate_batches(&self, bytes: &[u8]) -> Checked {
         let mut end = 0;

@@ -86,12 +86,15 @@ pub fn verify<'a>(
                 let name = names::part(id, &object.stem, first.part);
                 let checked = match client.get_batches(&name, &rest[..count.count()]).await {
                     Ok(intact) => intact.len(),
+                    Err(error) if error.kind == StoreErrorKind::Corrupt => {
+                        for offsets in client.corrupt_offsets(&name, *first).await {
+                            problems.note(offsets, error.clone())?;
+                        }
+                        1
+                    }
                     Err(error) => {
                         // Any other error is the same for the rest of the part.
-                        let failed = match error.kind {
-                            StoreErrorKind::Corrupt => 1,
-                            _ => rest.iter().take_while(|it| it.part == first.part).count(),
-                        };
+                        let failed = rest.iter().take_while(|it| it.part == first.part).count();
                         problems.note(first.from..rest[failed - 1].to, error)?;
                         failed
                     }

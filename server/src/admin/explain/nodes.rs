@@ -514,7 +514,10 @@ impl Node<'_> {
                 format!("Node {} cannot upload {} to the remote store.", self.id, count(partitions, "partition"));
             Finding::new(Cause::UploadsStalled, summary)
                 .detail("Their records stay on the local disks, which fill up in the meantime.")
-                .step("read the reason, and check the store and its credentials", Command::RemoteStatus)
+                .step(
+                    "read the reason: a failing store, a frozen partition or corrupt local records",
+                    Command::RemoteStatus,
+                )
         })
     }
 }

@@ -14,7 +14,7 @@ pub(crate) mod extent;
 mod index_loading;
 pub mod offset_index;
 pub mod producer_snapshot;
-mod salvage;
+pub(crate) mod salvage;
 pub mod transaction_index;
 pub mod trash;
 mod write_content;

@@ -12,7 +12,7 @@ use engine_metadata::metadata::remote::RemotePointer;
 use engine_metadata::metadata::remote::{PointerChange, RemoteChange};
 use engine_runtime::io::Instant;
 use engine_runtime::io::local::Notify;
-use engine_runtime::io::store::{ObjectStore, StoreError};
+use engine_runtime::io::store::{ObjectStore, StoreError, StoreErrorKind};
 use futures_lite::future::or;
 use wire::protocol::ErrorCode;
 
@@ -236,13 +236,16 @@ impl RemoteTier {
         if planted!(OutageIsOutOfRange) {
             return ErrorCode::OffsetOutOfRange;
         }
-        let is_lost = error.kind.is_object_lost() && self.has_lease(id);
+        // A frozen pointer can name objects that newer ones have replaced.
+        let is_outdated = error.kind == StoreErrorKind::NotFound && self.pointer(id).is_frozen;
+        let is_lost = error.kind.is_object_lost() && self.has_lease(id) && !is_outdated;
         if is_lost && self.context.node_events.claim_warning(NodeWarning::RemoteObjectLost, self.context.io.now()) {
             tracing::error!(
                 partition = %self.context.partition_name(id),
                 offset,
-                "an object in the remote store is missing or corrupt ({error}); consumers get CORRUPT_MESSAGE for its \
-                 records. Restore the object from a backup of the store, or skip them with kafka-delete-records.sh"
+                "an object in the remote store is missing or corrupt ({error}); consumers get CORRUPT_MESSAGE for the \
+                 offsets that `corelog remote verify` lists. Restore the object from a backup of the store, or move the \
+                 consumers past those offsets"
             );
         }
         if is_lost { ErrorCode::CorruptMessage } else { ErrorCode::KafkaStorageError }

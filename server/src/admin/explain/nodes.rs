@@ -499,7 +499,10 @@ impl Node<'_> {
                 Cause::CorruptRecords,
                 format!("Node {} has {} of corrupt records.", self.id, count(ranges, "range")),
             )
-            .detail("Their checksums are wrong, and no other replica could repair them. Fetches of these offsets fail.")
+            .detail(
+                "Their checksums are wrong, and no running replica could repair them. Fetches of these offsets fail.",
+            )
+            .step("start any stopped broker that has a replica, because it may have the records", None)
             .step(
                 "find the partitions and offsets in the node's log under \"corrupt records\", and check its disk",
                 None,

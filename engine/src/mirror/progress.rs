@@ -11,6 +11,7 @@ use engine_storage::shard::message::{MirrorProgress, Reply, Request};
 
 use super::Mirroring;
 use super::api::PartitionStatus;
+use super::fetch_size::MIN_FETCH_BYTES;
 
 /// The most partitions in one request.
 const MAX_PARTITIONS_PER_REQUEST: usize = 1_000;
@@ -110,12 +111,17 @@ pub(super) struct Backlogs {
     /// The longest wait of the partitions that have advanced, in the same two statuses.
     earlier_served: Option<Duration>,
     current_served: Option<Duration>,
+    /// The time that `--rate` needs to give every backlog a turn.
+    rate_delay: Duration,
 }
 
 impl Backlogs {
     /// Begins a status. A partition that the last one has not observed is forgotten.
-    pub(super) fn begin_status(&mut self) {
+    pub(super) fn begin_status(&mut self, rate: Option<u64>) {
         self.earlier = std::mem::take(&mut self.current);
+        // The two lanes share the rate, however many partitions each has.
+        let round_bytes = 2 * self.earlier.len() * MIN_FETCH_BYTES;
+        self.rate_delay = Duration::from_secs(rate.map_or(0, |rate| round_bytes as u64 / rate.max(1)));
         self.earlier_served = self.current_served.take();
     }
 
@@ -139,7 +145,7 @@ impl Backlogs {
         if self.earlier_served.is_some_and(|wait| wait * MAX_WAIT_RATIO >= now.since(backlog.since)) {
             backlog.queue_moved_at = now;
         }
-        let is_stalled = now.since(backlog.queue_moved_at) >= STALL_TIME;
+        let is_stalled = now.since(backlog.queue_moved_at) >= STALL_TIME + self.rate_delay;
         self.current.insert(id, backlog);
         is_stalled
     }

@@ -84,7 +84,7 @@ impl Reporter {
         let mut topics = Vec::new();
         let mut uncounted = Listed::default();
         self.caught_up_at.retain(|id, _| image.topics.contains_key(&id.topic_id));
-        self.backlogs.begin_status();
+        self.backlogs.begin_status(mirror.settings.rate);
         for (topic_id, mirrored) in image.mirrors.topics_of(&runner.name) {
             let topic = &image.topics[&topic_id];
             let mut partitions = Vec::new();

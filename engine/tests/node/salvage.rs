@@ -231,16 +231,17 @@ fn check_all(snapshot: &DiskSnapshot, seeds: u64) {
 fn a_lost_marker_hides_no_earlier_transaction() {
     let snapshot = write_snapshot(1, true, 1_000);
     let (world, node) = snapshot.restore(1);
-    // Offsets 0 to 2 are committed, and the marker at offset 7 aborts the next transaction.
-    let path = Path::new(FIRST_SEGMENT);
+    // The markers at offsets 3 and 11 commit, and those at 7 and 15 abort. The first one has rolled the segment.
+    let path = Path::new("/data/t-0/00000000000000000003.log");
     let mut content = snapshot.files[path].clone();
-    let marker_end: usize = batches(&content).flatten().take(8).map(|batch| batch.total_size()).sum();
+    let up_to_marker = batches(&content).flatten().take_while(|batch| batch.base_offset() <= 15);
+    let marker_end: usize = up_to_marker.map(|batch| batch.total_size()).sum();
     content[marker_end - 1] ^= 1;
     world.put_file(node, path, &content);
     world.lose_file(node, &path.with_extension("txnindex")).expect("the segment has an aborted transaction");
     let broker = Broker::start(world, node, config(), PARTITIONS, &[]);
     let seen = broker.block_on(|core| read_partition(core, 0, snapshot.partitions[0].clone()));
-    assert_eq!(Vec::from_iter(seen.committed.range(..8).map(|(offset, _)| *offset)), [0, 1, 2]);
+    assert_eq!(Vec::from_iter(seen.committed.range(..16).map(|(offset, _)| *offset)), [0, 1, 2, 8, 9, 10]);
 }
 
 #[test]

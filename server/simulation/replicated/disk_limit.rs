@@ -67,7 +67,9 @@ fn run(limited: &[i32], test: impl FnOnce(&Scenario<'_>)) {
         broker.start(SHARDS as usize, false);
     }
     for partition in [OWN, OTHER] {
-        for (name, value) in [("segment.bytes", "1048576"), ("segment.ms", "86400000"), ("retention.bytes", "-1")] {
+        // Without any retention limit, a topic would be safe from `--max-disk`.
+        let configs = [("segment.bytes", "1048576"), ("segment.ms", "86400000"), ("retention.bytes", "1000000000000")];
+        for (name, value) in configs {
             scenario.configure(partition, name, value);
         }
     }

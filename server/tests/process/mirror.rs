@@ -306,8 +306,8 @@ fn a_source_that_is_restored_from_a_snapshot_grants_no_revoked_permission() {
 
 fn restore_source_after_a_revocation(is_snapshot: bool) {
     let flags = [WITH_ACLS.join(" "), "--set super.users=User:ANONYMOUS".to_owned()].join(" ");
-    let Site { broker, cli, folder } = Site::start("mirror-restored-old", &flags);
-    let new = Site::start("mirror-restored-new", &flags);
+    let Site { broker, cli, folder } = Site::start(&format!("mirror-restored-old-{is_snapshot}"), &flags);
+    let new = Site::start(&format!("mirror-restored-new-{is_snapshot}"), &flags);
     let start_source = || {
         let source = start(&folder, &format!("--listen 127.0.0.1:0 {flags}")).expect("the broker starts");
         new.write_source("m", source.address, "");

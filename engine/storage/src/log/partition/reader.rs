@@ -2,7 +2,7 @@
 //! consecutive batches that share one CRC in the index.
 //!
 //! Invariant: bytes from disk are returned only if the checksum of their range vouches for them; see
-//! [`ChecksumRange::verify`]. A batch's own CRC does not identify its partition, so a misdirected write could leave a
+//! `segment::salvage`. A batch's own CRC does not identify its partition, so a misdirected write could leave a
 //! valid, plausible batch of another partition.
 
 mod corruption;

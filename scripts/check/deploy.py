@@ -201,7 +201,7 @@ def check_deb():
         passed("an upgrade keeps the configuration and does not restart the node")
 
         assert show("OOMPolicy") == "continue"
-        passed("systemd is told to keep the service if a schema worker is killed for its memory")
+        passed("systemd keeps the service if a schema worker is killed for its memory")
 
         drop_in = root / "etc/systemd/system/corelog.service.d/test.conf"
         drop_in.parent.mkdir()

@@ -20,7 +20,7 @@ use crate::log::PartitionId;
 const MAX_KEPT_NAMES: usize = 4_000;
 /// The number of manifests that a [`Listing`] knows. A partition has more than one only after failures.
 const MAX_MANIFESTS: usize = 64;
-/// The time after which [`Listing::load`] gives up, because a faulty store could invent names for ever.
+/// The time after which [`Listing::load`] fails, because a faulty store could invent names for ever.
 const MAX_LOAD_TIME: Duration = Duration::from_hours(6);
 /// A remote tier begins empty at a multiple of this sequence number, so the names show which round was its first.
 pub(super) const EMPTY_SEQUENCE_STEP: u64 = 1 << 32;

@@ -106,7 +106,7 @@ impl Shard {
             self.apply_pointer(&image, id);
             self.check_single_node_tier(&image, id);
         }
-        // A single node cannot tell that its disk is an old copy. A cluster is told by `force-standalone`.
+        // A single node cannot tell that its disk is an old copy. In a cluster, `force-standalone` shows it.
         if self.replication.is_none() && self.remote.client.has_store() {
             let has_tier = |id: &PartitionId| image.topics.get(&id.topic_id).is_some_and(|it| is_tiered(&it.configs));
             self.remote.await_checks(self.context.partitions.borrow().keys().copied().filter(has_tier).collect());

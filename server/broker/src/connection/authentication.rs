@@ -204,7 +204,7 @@ impl Authenticator {
                 auth_bytes: token.into(),
                 session_lifetime_ms: lifetime.map_or(0, |time| time.as_millis() as i64),
             },
-            // Clients give up after an error code, but connect again after a closed connection.
+            // Clients stop after an error code, but connect again after a closed connection.
             Err(failure) if failure.is_temporary => return Err(ConnectionError::Unauthenticated(failure.reason)),
             Err(SaslFailure { message, .. }) => SaslAuthenticateResponse {
                 error_code: ErrorCode::SaslAuthenticationFailed.code(),

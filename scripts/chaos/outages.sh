@@ -7,7 +7,7 @@
 #                      with read_committed and from a compacted topic. The fault is a `failover`, a `restart`, or a
 #                      restart with `uncommitted` records in the log
 #     cut-link         With Kafka's lag time, a leader is drained while its first follower is cut off
-#     restore:ORDER    The nodes are copied in that order, and restored as server/docs/recovery.md says
+#     restore:ORDER    The nodes are copied in that order, and restored as server/docs/troubleshooting.md says
 #     stops:KIND       Producers without idempotence lose and repeat nothing when the nodes stop `in-turn`, `at-once`,
 #                      in a `rolling` restart at the minimum ISR, or as a `single` node
 #     short-timeout    A slow handover makes a producer with a timeout of two seconds repeat no record of another topic

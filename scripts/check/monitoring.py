@@ -79,13 +79,14 @@ def check_rules():
     run("promtool", "check", "rules", FILES / "alerts.yml", FILES / "kafka-names.yml")
     run("promtool", "test", "rules", FILES / "alerts.test.yml", FILES / "kafka-names.test.yml")
     rules, tests = (FILES / "alerts.yml").read_text(), (FILES / "alerts.test.yml").read_text()
-    sections = (ROOT / "server" / "docs" / "runbook.md").read_text().split("\n## ")[1:]
+    page = (ROOT / "server" / "docs" / "troubleshooting.md").read_text()
+    sections = page.split("\n## Alerts\n")[1].split("\n## ")[0].split("\n### ")[1:]
     runbook = dict(section.split("\n", 1) for section in sections)
     alerts = re.findall(r"- alert: (\w+)", rules)
     assert alerts and sorted(alerts) == sorted(runbook), f"alerts and runbook differ: {set(alerts) ^ set(runbook)}"
     for alert in alerts:
         assert f'alertname="{alert}"' in tests, f"{alert} has no test"
-        assert f"runbook.md#{alert.lower()}\n" in rules, f"{alert} does not link to its runbook entry"
+        assert f"troubleshooting.md#{alert.lower()}\n" in rules, f"{alert} does not link to its runbook entry"
         assert "`corelog " in runbook[alert], f"the runbook entry of {alert} names no command"
     return sorted(set(re.findall(r"(?<!:)\b(?:corelog|process)_\w+", rules)))
 

@@ -105,7 +105,7 @@ pub async fn verify(
 /// Reports and removes the checkpoints that recovery would discard. Their segments cannot be verified.
 fn remove_implausible(records: &mut BTreeMap<PartitionId, LogCheckpoint>, image: &MetadataImage, report: LineSink<'_>) {
     for (id, _) in records.iter().filter(|(_, record)| !record.is_plausible()) {
-        let finding = "the checkpoint has impossible values for this partition; see server/docs/recovery.md";
+        let finding = "the checkpoint has impossible values for this partition; see server/docs/troubleshooting.md";
         report(ReportLine::new().with("partition", name_of(image, *id)).with("finding", finding));
     }
     records.retain(|_, record| record.is_plausible());

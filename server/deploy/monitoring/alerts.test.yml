@@ -651,11 +651,11 @@ tests:
           - exp_labels: {job: corelog, severity: critical}
             exp_annotations:
               summary: corelog has 2 partitions that reject acks=all.
-              runbook: runbook.md#corelogunderminisr
+              runbook: troubleshooting.md#corelogunderminisr
       - alertname: CorelogUnderMinIsr
         eval_time: 25m
         exp_alerts:
           - exp_labels: {job: corelog, severity: critical}
             exp_annotations:
               summary: corelog has partitions that reject acks=all.
-              runbook: runbook.md#corelogunderminisr
+              runbook: troubleshooting.md#corelogunderminisr

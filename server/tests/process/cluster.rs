@@ -1,4 +1,4 @@
-//! Tests multi-process clusters, including the procedures and commands of server/docs/recovery.md.
+//! Tests multi-process clusters, including the procedures and commands of server/docs/troubleshooting.md#recovery.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};

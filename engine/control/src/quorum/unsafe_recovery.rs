@@ -1,5 +1,5 @@
 //! Disaster recovery for a quorum that has permanently lost its majority or had disks restored. An operator runs these
-//! operations on the metadata log of a stopped node. See server/docs/recovery.md.
+//! operations on the metadata log of a stopped node. See server/docs/troubleshooting.md#recovery.
 
 use std::io;
 use std::path::Path;

@@ -275,7 +275,7 @@ impl Shard {
                         partition = %self.context.partition_name(id),
                         "this partition may have lost records; produce requests are rejected until an operator \
                          accepts the loss by starting the broker once with --accept-loss. First see \
-                         server/docs/recovery.md for ways to restore the records"
+                         server/docs/troubleshooting.md#missing-files for ways to restore the records"
                     );
                     self.adopter.with_log(id, Log::suspend);
                 }

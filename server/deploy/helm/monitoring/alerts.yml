@@ -1,4 +1,4 @@
-# Prometheus alert rules for Corelog. Each alert has an entry in server/docs/runbook.md and a case in alerts.test.yml.
+# Prometheus alert rules for Corelog. Each has an entry in server/docs/troubleshooting.md and a case in alerts.test.yml.
 # Scrape each cluster as one job whose name contains "corelog".
 #
 # An unknown value has no sample, and that would resolve its alert. So an alert on a lasting condition ends with a line
@@ -31,7 +31,7 @@ groups:
         annotations:
           summary: >-
             Node {{ $labels.instance }} does not answer scrapes.
-          runbook: runbook.md#corelognodedown
+          runbook: troubleshooting.md#corelognodedown
 
       - alert: CorelogNoNodes
         expr: |-
@@ -43,7 +43,7 @@ groups:
         annotations:
           summary: >-
             Prometheus finds no node of {{ or $labels.job "Corelog" }} to scrape.
-          runbook: runbook.md#corelognonodes
+          runbook: troubleshooting.md#corelognonodes
 
       - alert: CorelogBrokerFenced
         expr: |-
@@ -55,7 +55,7 @@ groups:
         annotations:
           summary: >-
             {{ $labels.job }} has {{ with $value }}{{ . }} {{ end }}fenced brokers.
-          runbook: runbook.md#corelogbrokerfenced
+          runbook: troubleshooting.md#corelogbrokerfenced
 
       - alert: CorelogBrokerDegraded
         expr: |-
@@ -68,7 +68,7 @@ groups:
           summary: >-
             Broker {{ $labels.broker }} of {{ $labels.job }} is slow ({{ $labels.cause }}) and degraded. The partitions
             that can spare it have one copy fewer.
-          runbook: runbook.md#corelogbrokerdegraded
+          runbook: troubleshooting.md#corelogbrokerdegraded
 
       - alert: CorelogBrokerSlow
         expr: |-
@@ -81,7 +81,7 @@ groups:
           summary: >-
             Broker {{ $labels.broker }} of {{ $labels.job }} is slow ({{ $labels.cause }}) but not degraded, so
             producers wait for it.
-          runbook: runbook.md#corelogbrokerslow
+          runbook: troubleshooting.md#corelogbrokerslow
 
       - alert: CorelogNotReady
         expr: corelog_ready == 0
@@ -91,7 +91,7 @@ groups:
         annotations:
           summary: >-
             Node {{ $labels.instance }} runs, but accepts no writes.
-          runbook: runbook.md#corelognotready
+          runbook: troubleshooting.md#corelognotready
 
       - alert: CorelogNoSingleController
         expr: |-
@@ -104,7 +104,7 @@ groups:
         annotations:
           summary: >-
             {{ $labels.job }} has {{ with $value }}{{ . }} active controllers{{ else }}no active controller{{ end }}.
-          runbook: runbook.md#corelognosinglecontroller
+          runbook: troubleshooting.md#corelognosinglecontroller
 
       - alert: CorelogMetadataStale
         expr: corelog_metadata_current == 0 or corelog_metadata_lag_entries > 0
@@ -114,7 +114,7 @@ groups:
         annotations:
           summary: >-
             Node {{ $labels.instance }} does not follow the cluster's metadata.
-          runbook: runbook.md#corelogmetadatastale
+          runbook: troubleshooting.md#corelogmetadatastale
 
       - alert: CorelogVoteMissing
         expr: |-
@@ -126,7 +126,7 @@ groups:
         annotations:
           summary: >-
             Controller {{ $labels.instance }} has no vote in the quorum.
-          runbook: runbook.md#corelogvotemissing
+          runbook: troubleshooting.md#corelogvotemissing
 
       - alert: CorelogOfflinePartitions
         expr: |-
@@ -139,7 +139,7 @@ groups:
         annotations:
           summary: >-
             {{ $labels.job }} has {{ with $value }}{{ . }} {{ end }}partitions without a leader.
-          runbook: runbook.md#corelogofflinepartitions
+          runbook: troubleshooting.md#corelogofflinepartitions
 
       - alert: CorelogUnderMinIsr
         expr: |-
@@ -151,7 +151,7 @@ groups:
         annotations:
           summary: >-
             {{ $labels.job }} has {{ with $value }}{{ . }} {{ end }}partitions that reject acks=all.
-          runbook: runbook.md#corelogunderminisr
+          runbook: troubleshooting.md#corelogunderminisr
 
       - alert: CorelogUnderReplicated
         expr: |-
@@ -163,7 +163,7 @@ groups:
         annotations:
           summary: >-
             {{ $labels.job }} has {{ with $value }}{{ . }} {{ end }}partitions with a replica out of sync.
-          runbook: runbook.md#corelogunderreplicated
+          runbook: troubleshooting.md#corelogunderreplicated
 
       - alert: CorelogDiskFilling
         expr: |-
@@ -175,7 +175,7 @@ groups:
         annotations:
           summary: >-
             {{ $labels.dir }} on {{ $labels.instance }} will be full within 6 hours.
-          runbook: runbook.md#corelogdiskfilling
+          runbook: troubleshooting.md#corelogdiskfilling
 
       - alert: CorelogSlowFlush
         expr: |-
@@ -186,7 +186,7 @@ groups:
         annotations:
           summary: >-
             The p99 flush time of {{ $labels.dir }} on {{ $labels.instance }} is {{ $value | humanizeDuration }}.
-          runbook: runbook.md#corelogslowflush
+          runbook: troubleshooting.md#corelogslowflush
 
       - alert: CorelogCorruptRecords
         expr: |-
@@ -197,7 +197,7 @@ groups:
         annotations:
           summary: >-
             Node {{ $labels.instance }} has corrupt records that are not repaired.
-          runbook: runbook.md#corelogcorruptrecords
+          runbook: troubleshooting.md#corelogcorruptrecords
 
       - alert: CorelogCorruptionRepaired
         expr: increase(corelog_repaired_ranges_total[1h]) > 0
@@ -206,7 +206,7 @@ groups:
         annotations:
           summary: >-
             Node {{ $labels.instance }} has repaired corrupt records from another replica.
-          runbook: runbook.md#corelogcorruptionrepaired
+          runbook: troubleshooting.md#corelogcorruptionrepaired
 
       - alert: CorelogCompactionBlocked
         expr: |-
@@ -218,7 +218,7 @@ groups:
         annotations:
           summary: >-
             Node {{ $labels.instance }} cannot compact {{ with $value }}{{ . }} {{ end }}partitions.
-          runbook: runbook.md#corelogcompactionblocked
+          runbook: troubleshooting.md#corelogcompactionblocked
 
       - alert: CorelogRemoteStalled
         expr: |-
@@ -232,7 +232,7 @@ groups:
           summary: >-
             Node {{ $labels.instance }} cannot upload or delete the remote segments of
             {{ with $value }}{{ . }} {{ end }}partitions.
-          runbook: runbook.md#corelogremotestalled
+          runbook: troubleshooting.md#corelogremotestalled
 
       - alert: CorelogRemoteTaskFailing
         expr: |-
@@ -245,7 +245,7 @@ groups:
         annotations:
           summary: >-
             The task {{ $labels.task }} of {{ $labels.instance }} keeps failing on the remote store.
-          runbook: runbook.md#corelogremotetaskfailing
+          runbook: troubleshooting.md#corelogremotetaskfailing
 
       # The lag jumps from 0 to remote.copy.lag.ms when a segment becomes due, so only its growth counts.
       - alert: CorelogUploadLagRising
@@ -259,7 +259,7 @@ groups:
         annotations:
           summary: >-
             The uploads of {{ $labels.instance }} are falling behind.
-          runbook: runbook.md#coreloguploadlagrising
+          runbook: troubleshooting.md#coreloguploadlagrising
 
       - alert: CorelogLagRising
         expr: |-
@@ -279,7 +279,7 @@ groups:
           summary: >-
             Group {{ $labels.group }} is {{ with $value }}{{ . | humanizeDuration }} {{ end }}behind on
             {{ $labels.topic }}, and the lag is rising.
-          runbook: runbook.md#coreloglagrising
+          runbook: troubleshooting.md#coreloglagrising
 
       - alert: CorelogLagNearRetention
         expr: |-
@@ -296,7 +296,7 @@ groups:
         annotations:
           summary: >-
             Group {{ $labels.group }} is about to lose unread records of {{ $labels.topic }} to retention.
-          runbook: runbook.md#coreloglagnearretention
+          runbook: troubleshooting.md#coreloglagnearretention
 
       # A former coordinator that is cut off still exports the group.
       - alert: CorelogLagUnknown
@@ -310,7 +310,7 @@ groups:
         annotations:
           summary: >-
             The lag of group {{ $labels.group }} on {{ $labels.topic }} cannot be measured.
-          runbook: runbook.md#coreloglagunknown
+          runbook: troubleshooting.md#coreloglagunknown
 
       - alert: CorelogDeadLettersStalled
         expr: |-
@@ -323,7 +323,7 @@ groups:
         annotations:
           summary: >-
             Share groups on {{ $labels.instance }} cannot write their dead letters.
-          runbook: runbook.md#corelogdeadlettersstalled
+          runbook: troubleshooting.md#corelogdeadlettersstalled
 
       - alert: CorelogHangingTransaction
         expr: |-
@@ -336,7 +336,7 @@ groups:
           summary: >-
             A transaction has blocked consumers on {{ $labels.instance }}
             {{- with $value }} for {{ . | humanizeDuration }}{{ end }}.
-          runbook: runbook.md#coreloghangingtransaction
+          runbook: troubleshooting.md#coreloghangingtransaction
 
       - alert: CorelogCoreStalled
         expr: corelog_core_stall_seconds > 10
@@ -345,7 +345,7 @@ groups:
         annotations:
           summary: >-
             Core {{ $labels.core }} of {{ $labels.instance }} has run no task for {{ $value | humanizeDuration }}.
-          runbook: runbook.md#corelogcorestalled
+          runbook: troubleshooting.md#corelogcorestalled
 
       - alert: CorelogCoreSaturated
         expr: rate(corelog_core_busy_seconds_total[5m]) > 0.9
@@ -356,7 +356,7 @@ groups:
           summary: >-
             Core {{ $labels.core }}{{ with $labels.cpu }} (CPU {{ . }}){{ end }} of {{ $labels.instance }}
             is {{ $value | humanizePercentage }} busy.
-          runbook: runbook.md#corelogcoresaturated
+          runbook: troubleshooting.md#corelogcoresaturated
 
       - alert: CorelogCertificateExpiring
         expr: |-
@@ -367,7 +367,7 @@ groups:
         annotations:
           summary: >-
             The certificate of the listener {{ $labels.listener }} on {{ $labels.instance }} expires within 14 days, or has expired.
-          runbook: runbook.md#corelogcertificateexpiring
+          runbook: troubleshooting.md#corelogcertificateexpiring
 
       - alert: CorelogSigningKeysMissing
         expr: |-
@@ -379,7 +379,7 @@ groups:
         annotations:
           summary: >-
             The listener {{ $labels.listener }} on {{ $labels.instance }} has no OAuth signing keys, so token logins fail.
-          runbook: runbook.md#corelogsigningkeysmissing
+          runbook: troubleshooting.md#corelogsigningkeysmissing
 
       - alert: CorelogFileDescriptorsLow
         expr: process_open_fds / process_max_fds > 0.9 and on (job, instance) corelog_ready
@@ -389,7 +389,7 @@ groups:
         annotations:
           summary: >-
             Node {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its file descriptors.
-          runbook: runbook.md#corelogfiledescriptorslow
+          runbook: troubleshooting.md#corelogfiledescriptorslow
 
       - alert: CorelogLimitNearlyReached
         expr: corelog_limit_used / corelog_limit_capacity > 0.8
@@ -399,7 +399,7 @@ groups:
         annotations:
           summary: >-
             Node {{ $labels.instance }} uses {{ $value | humanizePercentage }} of the limit {{ $labels.limit }}.
-          runbook: runbook.md#coreloglimitnearlyreached
+          runbook: troubleshooting.md#coreloglimitnearlyreached
 
       - alert: CorelogLimitReached
         expr: rate(corelog_limit_reached_total[5m]) > 0
@@ -409,7 +409,7 @@ groups:
         annotations:
           summary: >-
             The limit {{ $labels.limit }} on {{ $labels.instance }} rejects, delays or evicts clients.
-          runbook: runbook.md#coreloglimitreached
+          runbook: troubleshooting.md#coreloglimitreached
 
       # One broker exports the status of a mirror. These rules drop `instance`, because that broker can change.
       - alert: CorelogMirrorStopped
@@ -424,7 +424,7 @@ groups:
         annotations:
           summary: >-
             Mirror {{ $labels.mirror }} has stopped copying {{ with $value }}{{ . }} {{ end }}partitions.
-          runbook: runbook.md#corelogmirrorstopped
+          runbook: troubleshooting.md#corelogmirrorstopped
 
       - alert: CorelogMirrorSourceSilent
         expr: |-
@@ -441,7 +441,7 @@ groups:
           summary: >-
             The source of mirror {{ $labels.mirror }} has not responded
             {{- with $value }} for {{ . | humanizeDuration }}{{ end }}.
-          runbook: runbook.md#corelogmirrorsourcesilent
+          runbook: troubleshooting.md#corelogmirrorsourcesilent
 
       - alert: CorelogMirrorLagging
         expr: |-
@@ -457,7 +457,7 @@ groups:
         annotations:
           summary: >-
             Mirror {{ $labels.mirror }} is {{ with $value }}{{ . | humanizeDuration }} {{ end }}behind its source.
-          runbook: runbook.md#corelogmirrorlagging
+          runbook: troubleshooting.md#corelogmirrorlagging
 
       - alert: CorelogMirrorGroupOffsetsOld
         expr: |-
@@ -474,7 +474,7 @@ groups:
           summary: >-
             The group offsets that mirror {{ $labels.mirror }} has copied are
             {{ with $value }}{{ . | humanizeDuration }} {{ end }}old.
-          runbook: runbook.md#corelogmirrorgroupoffsetsold
+          runbook: troubleshooting.md#corelogmirrorgroupoffsetsold
 
       # The second line of these two rules leaves out a finished mirror, which exports no silence.
       - alert: CorelogMirrorPaused
@@ -489,7 +489,7 @@ groups:
         annotations:
           summary: >-
             Mirror {{ $labels.mirror }} has been paused for an hour.
-          runbook: runbook.md#corelogmirrorpaused
+          runbook: troubleshooting.md#corelogmirrorpaused
 
       - alert: CorelogMirrorIncomplete
         expr: |-
@@ -504,7 +504,7 @@ groups:
         annotations:
           summary: >-
             Mirror {{ $labels.mirror }} has a problem, or does not copy a selected topic.
-          runbook: runbook.md#corelogmirrorincomplete
+          runbook: troubleshooting.md#corelogmirrorincomplete
 
       - alert: CorelogMirrorSkippedOffsets
         expr: |-
@@ -518,4 +518,4 @@ groups:
           summary: >-
             The source of mirror {{ $labels.mirror }} has deleted {{ with $value }}{{ . }} {{ end }}offsets
             before they were copied.
-          runbook: runbook.md#corelogmirrorskippedoffsets
+          runbook: troubleshooting.md#corelogmirrorskippedoffsets

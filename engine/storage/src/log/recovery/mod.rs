@@ -367,7 +367,8 @@ fn discard_implausible(record: &mut LogCheckpoint, entries: &mut Vec<RecoveredEn
             partition_id = %record.id.to_id_string(),
             "the journal (write-ahead log) or its checkpoint has impossible values for this partition, although the \
              checksum is correct. The partition rejects produce requests, and its files are kept; other partitions \
-             are not affected. See server/docs/recovery.md before you start the broker with --accept-loss"
+             are not affected. See server/docs/troubleshooting.md#missing-files before you start the broker with \
+             --accept-loss"
         );
         record.suspended = true;
     }

@@ -77,13 +77,14 @@ impl CorruptionLog {
                 %partition,
                 offset,
                 "corrupt records cannot be repaired because the partition has no other replica; fetches of these \
-                 records fail with CORRUPT_MESSAGE (see server/docs/recovery.md)"
+                 records fail with CORRUPT_MESSAGE (see server/docs/troubleshooting.md#corrupt-records)"
             ),
             Unrepaired::NoIntactCopy => tracing::error!(
                 %partition,
                 offset,
                 "corrupt records cannot be repaired because no other replica has an intact, exact copy of the \
-                 original batches; these records remain unreadable on this broker (see server/docs/recovery.md)"
+                 original batches; these records remain unreadable on this broker \
+                 (see server/docs/troubleshooting.md#corrupt-records)"
             ),
             Unrepaired::Failed(error) => tracing::error!(
                 %partition,

@@ -27,8 +27,8 @@ class Network:
     """A sleeping process holds each namespace, so the namespaces have no names and end with `cleanup`."""
 
     def __init__(self, nodes, cleanup):
-        if subprocess.check_output(["ip", "-oneline", "address"]):
-            raise Failure("found a configured network, expected an empty namespace from `unshare --net`")
+        if subprocess.check_output(["ip", "-oneline", "address", "show", "scope", "global"]):
+            raise Failure("found a configured network, expected an empty namespace from `isolated`")
         self.namespaces = {CLIENTS: f"/proc/{os.getpid()}/ns/net"}
         self.run(CLIENTS, "ip link add name lan address 02:00:00:00:00:01 type bridge")
         self.configure(CLIENTS)

@@ -65,7 +65,8 @@
 //! - **R22** An unclean election is allowed only if no ISR or ELR member is unfenced. Any unfenced replica may win: it
 //!   becomes the whole ISR, the ELR is cleared, and its leader epoch becomes the unclean epoch. On first seeing a newer
 //!   unclean epoch, in an append or in metadata, a replica resets its HW to the log start and `matched` to 0, then
-//!   follows R4 to R7. A replica therefore never truncates below its own HW.
+//!   follows R4 to R7. A replica therefore never truncates below its own HW. (Not modelled:) A follower whose log
+//!   starts above the new leader's restarts with an empty log.
 //! - **R23** A broker is *due* when its lease has expired or a newer process registers for it. An *echo* is a heartbeat
 //!   that responds to a message the controller sent after that. An entry may fence a due broker and leave it in the
 //!   ISR. An ISR with both fenced and unfenced members is *pending*: the leader (fenced or not) and epochs stay, the HW

@@ -78,6 +78,8 @@ impl Drainer {
     }
 
     /// Returns the drain window in bytes. A batch waits for up to 11/8 of it, and half of it is undrained on average.
+    /// The window is limited so that those batches fit into the kept journal files and into the memory for undrained
+    /// batches, and so that a restart of the node reads a bounded amount.
     fn window(&self) -> u64 {
         let by_journal = self.context.journal.file_bytes() * MAX_KEPT_FILES * 8 / 11;
         let by_memory = self.store.tails.undrained_limit() as u64 * 5 / 4;

@@ -12,7 +12,7 @@ once or not at all. A verdict has these kinds of problems:
     repeated    a record is stored at two offsets
     reordered   a client's records in a partition are not in the order of their numbers
     misplaced   a record is not at the offset of its acknowledgement, or at which a consumer got it
-    skipped     a consumer has passed a stored record without getting it
+    skipped     a consumer has passed a stored record without getting it, or an offset of a `gapless` topic
     corrupt     a value was never sent to its partition
     failed      the producer got an error or no answer for a record
     error       a client has stopped or has reported another error
@@ -29,7 +29,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Self
 
 from brokers import TIMEOUT_S, Failure, wait_until
-from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Message, Producer, TopicPartition
+from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
 Settings = Mapping[str, Any]
 IDEMPOTENT: Settings = {"enable.idempotence": True}
@@ -56,14 +56,15 @@ class Problems(dict[str, list[str]]):
 class Reading:
     """The records that one consumer has got. It takes eight bytes for each record."""
 
-    def __init__(self, producer: "CheckedProducer") -> None:
+    def __init__(self, producer: "CheckedProducer", is_in_group: bool = False) -> None:
         self.producer = producer
+        self.is_in_group = is_in_group
         self.problems = Problems()
         self.count = 0
         # The offset after the last record of each partition.
         self.positions = [0] * producer.partitions
         self._offsets = array("q")
-        self._last_numbers: dict[int, int] = {}
+        self._last_numbers: dict[tuple[int, int], int] = {}
 
     def offset(self, number: int) -> int:
         return self._offsets[number] if number < len(self._offsets) else UNKNOWN
@@ -71,15 +72,20 @@ class Reading:
     def add(self, partition: int, offset: int, value: bytes) -> None:
         """Takes a delivered record. A consumer group may deliver a record again, with the same offset."""
         place = f"{partition}:{offset}"
-        self.positions[partition] = max(self.positions[partition], offset + 1)
+        position = self.positions[partition]
+        if self.producer.gapless and offset > position:
+            self.problems.add("skipped", f"a consumer at offset {position} got {place}")
+        elif self.producer.gapless and offset < position and not self.is_in_group:
+            self.problems.add("repeated", f"a consumer at offset {position} got {place}")
+        self.positions[partition] = max(position, offset + 1)
         number = self.producer.number(value)
-        if number is None or number % self.producer.partitions != partition:
+        if number is None or (self.producer.chooses_partitions and number % self.producer.partitions != partition):
             self.problems.add("corrupt", f"{place} has {value[:40]!r}")
         elif self.offset(number) == UNKNOWN:
             self._offsets.extend([UNKNOWN] * (number + 1 - len(self._offsets)))
             self._offsets[number] = offset
             self.count += 1
-            lane = number % (self.producer.partitions * len(self.producer.clients))
+            lane = (partition, self.producer.client_index(number))
             if number < self._last_numbers.get(lane, 0):
                 self.problems.add("reordered", f"record {number} at {place} follows record {self._last_numbers[lane]}")
             self._last_numbers[lane] = number
@@ -105,10 +111,13 @@ class CheckedProducer:
 
     `connection` has the librdkafka settings of all clients. Each entry of `clients` has those of one producer, and the
     producers take turns. The values take their sizes from `record_bytes` in turn; with 0, a value is only its number.
-    A consumer ignores the error codes in `tolerated_errors`.
+    A consumer ignores the error codes in `tolerated_errors`. With `gapless`, it must get every offset in turn.
 
     A subclass can send through another client (`open`, `send`, `flush`), or wrap the values (`encode`, `decode`).
     """
+
+    # False in a subclass whose client partitions the records by itself. Such a subclass cannot use `follow`.
+    chooses_partitions = True
 
     def __init__(
         self,
@@ -120,6 +129,7 @@ class CheckedProducer:
         per_second: float = 500,
         record_bytes: Sequence[int] = (100,),
         tolerated_errors: Iterable[int] = (),
+        gapless: bool = False,
     ) -> None:
         self.connection = dict(connection)
         self.topic = topic
@@ -128,6 +138,7 @@ class CheckedProducer:
         self.per_second = per_second
         self.record_bytes = record_bytes
         self.tolerated_errors = set(tolerated_errors)
+        self.gapless = gapless
         self.problems = Problems()
         self.acknowledged = 0
         # These three have an entry for each record. The times are from time.monotonic().
@@ -137,6 +148,7 @@ class CheckedProducer:
         self.readings: list[Reading] = []
         self.producers: list[Producer] = []
         self._failed: set[int] = set()
+        self._is_closed = False
         self._writing = contextlib.ExitStack()
         self._following = contextlib.ExitStack()
 
@@ -145,6 +157,7 @@ class CheckedProducer:
 
     def __exit__(self, *_: object) -> None:
         """Stops all clients, and does not wait for answers."""
+        self._is_closed = True
         self._writing.close()
         self._following.close()
         self.producers = []
@@ -165,6 +178,9 @@ class CheckedProducer:
         is_sent = digits.isdigit() and int(digits) < self.sent and value == self.value(int(digits))
         return int(digits) if is_sent else None
 
+    def client_index(self, number: int) -> int:
+        return number // self.partitions % len(self.clients)
+
     def encode(self, value: bytes) -> bytes:
         return value
 
@@ -177,19 +193,24 @@ class CheckedProducer:
 
     def send(self, number: int) -> None:
         """Leads to a call of `on_answer`. Waits while the client's queue is full."""
-        producer = self.producers[number // self.partitions % len(self.producers)]
+        producer = self.producers[self.client_index(number)]
         value = self.encode(self.value(number))
         callback = functools.partial(self.on_delivery, number)
         deadline = time.monotonic() + TIMEOUT_S
         while time.monotonic() < deadline:
             with contextlib.suppress(BufferError):
                 return producer.produce(self.topic, value, partition=number % self.partitions, on_delivery=callback)
+            if self._is_closed:
+                return None
             producer.poll(0.05)
         raise Failure(f"the producer's queue was full for {TIMEOUT_S} s")
 
     def flush(self) -> None:
         for producer in self.producers:
-            producer.flush(TIMEOUT_S)
+            try:
+                producer.flush(TIMEOUT_S)
+            except KafkaException as error:
+                self.problems.add("error", repr(error))
 
     def on_delivery(self, number: int, error: KafkaError | None, message: Message) -> None:
         # librdkafka has no offset if it infers a record's success from that of a later record.
@@ -293,24 +314,25 @@ class CheckedProducer:
 
     def follow(self, settings: Settings | None = None) -> Reading:
         """Consumes until `verdict`. All that this consumer gets must stay at its offset."""
-        reading = Reading(self)
+        reading = Reading(self, "group.id" in (settings or {}))
         consumer = self._following.enter_context(contextlib.closing(self.consumer(settings)))
         self._repeat(lambda: reading.poll(consumer), self._following)
         self.readings.append(reading)
         return reading
 
-    def read(self, settings: Settings | None = None, patience_s: float = 60) -> Reading:
-        """Reads the whole topic. Waits for acknowledged offsets, because acks=1 does not wait for the replicas."""
-        reading = Reading(self)
+    def read(self, settings: Settings | None = None, timeout_s: float = 60) -> Reading:
+        """Reads the whole topic. Waits for acknowledged records, because acks=1 does not wait for the replicas."""
+        reading = Reading(self, "group.id" in (settings or {}))
+        without_offset = self.acknowledged_without_offset()
         ends = [max(self.offsets[it :: self.partitions], default=UNKNOWN) + 1 for it in range(self.partitions)]
         unread = set(range(self.partitions))
-        deadline = time.monotonic() + patience_s
+        deadline = time.monotonic() + timeout_s
         with contextlib.closing(self.consumer({**(settings or {}), "enable.partition.eof": True})) as consumer:
-            while unread and time.monotonic() < deadline:
+            while (unread or UNKNOWN in map(reading.offset, without_offset)) and time.monotonic() < deadline:
                 count = reading.count
                 unread -= {it for it in reading.poll(consumer) if reading.positions[it] >= ends[it]}
                 if reading.count > count:
-                    deadline = time.monotonic() + patience_s
+                    deadline = time.monotonic() + timeout_s
         if unread:
             reading.problems.add("lost", f"the partitions {sorted(unread)} could not be read to their end")
         return reading
@@ -320,8 +342,11 @@ class CheckedProducer:
         for problems in [self.problems, *(it.problems for it in self.readings)]:
             problems.require_none(self.topic, allowed)
 
+    def acknowledged_without_offset(self) -> list[int]:
+        return [it for it, at in enumerate(self.acknowledged_at) if at < math.inf and self.offsets[it] == UNKNOWN]
+
     def lost(self, stored: Reading) -> list[int]:
-        """Returns the numbers of the acknowledged records that `stored` lacks."""
+        """Returns the numbers of the acknowledged records that are missing from `stored`."""
         return [it for it, at in enumerate(self.acknowledged_at) if at < math.inf and stored.offset(it) == UNKNOWN]
 
     def compare(self, stored: Reading) -> Problems:

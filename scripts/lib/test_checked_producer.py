@@ -52,6 +52,20 @@ def test_verdict(acknowledged, consumed, stored, kinds):
     assert set(producer.compare(reading_of(producer, stored))) == kinds
 
 
+@pytest.mark.parametrize(
+    ("offsets", "is_in_group", "kinds"),
+    [([0, 1], False, set()), ([0, 2], True, {"skipped"}), ([0, 1, 1], False, {"repeated"}), ([0, 1, 1], True, set())],
+    ids=["clean", "gap", "delivered-again", "delivered-again-in-a-group"],
+)
+def test_gapless(offsets, is_in_group, kinds):
+    producer = Unconnected({}, "topic", partitions=1, gapless=True)
+    producer.write(len(CLEAN))
+    reading = Reading(producer, is_in_group)
+    for offset in offsets:
+        reading.add(0, offset, producer.value(offset))
+    assert set(reading.problems) == kinds
+
+
 def test_notices_a_foreign_record_on_a_real_broker(corelog, tmp_path, cleanup):
     address = f"127.0.0.1:{free_port()}"
     command = [corelog, "--dev", "--data-dir", tmp_path / "data", "--listen", address, "--http=off"]

@@ -61,7 +61,7 @@ pub(crate) struct Setup {
     /// The facts about the cluster and the load threads that a comparison checks for differences, each with a label.
     pub(crate) environment: Vec<(String, String)>,
     /// The value in effect for each tuning flag of the brokers, such as `--memory`. Empty for other brokers than
-    /// Corelog, for its releases up to 0.2.0, and without Describe on the cluster.
+    /// Corelog, without Describe on the cluster, and in results that were saved up to release 0.2.0.
     #[serde(default)]
     pub(crate) broker_flags: BTreeMap<String, String>,
     /// All workload keys or options, including defaults.

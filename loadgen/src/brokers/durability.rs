@@ -41,7 +41,7 @@ pub(crate) async fn of(client: &Client, topic: &Topic) -> Result<(Durability, bo
         if !stats::is_corelog(&mut connection).await? {
             return Ok((if flushes_each { Durability::Flushed } else { Durability::Unflushed }, false));
         }
-        // Releases up to 0.2.0 reject the request. They have no receipts.
+        // A broker that rejects the request has no receipts.
         let summary = summary(&mut connection, &topic.name).await.unwrap_or(Summary {
             is_relaxed: configs.get("durability").is_some_and(|value| value.trim() == "relaxed"),
             allows_receipts: false,

@@ -398,8 +398,8 @@ pub fn connection_bytes(has_tls: bool) -> usize {
 /// Any two shards of different brokers can have a link in each direction. A replica needs up to four, with replication
 /// factor 3 and changes of the leader. Each shard may need some more for requests.
 ///
-/// The classes of shards do not reduce this number. Slots from version 0.1.0 or from another number of shards
-/// ignore the classes, and so do the requests between a coordinator and a partition's leader.
+/// The classes of shards do not reduce this number. Stored slots can ignore the classes, as those for another number
+/// of shards do. So do the requests between a coordinator and a partition's leader.
 fn link_descriptors(shards: usize, peers: impl Iterator<Item = usize>, replicas: usize) -> usize {
     let (count, peer_shards) = peers.fold((0, 0), |(count, sum), shards| (count + 1, sum + shards));
     (2 * shards * peer_shards).min(4 * replicas + 2 * shards * count)

@@ -45,8 +45,8 @@ pub(crate) struct UncleanPlan {
 }
 
 impl AdminClient {
-    /// Predicts the unclean elections of `partitions`. The result is empty for Apache Kafka and for releases up to
-    /// 0.3.0.
+    /// Predicts the unclean elections of `partitions`. The result is empty if the brokers do not report their plans,
+    /// as with Apache Kafka.
     pub(crate) fn plan_unclean_leaders(&self, partitions: &[TopicPartition]) -> AdminResult<Vec<UncleanPlan>> {
         let plans = self.marks(partitions)?.into_iter().filter_map(|(id, marks)| {
             let Election { unclean_winner, compares_logs, log_ends, .. } = marks.election?;

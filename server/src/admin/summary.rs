@@ -67,7 +67,7 @@ impl AdminClient {
     }
 
     /// Asks `brokers` which brokers are slow, and returns the most reliable response with the id of its sender. Returns
-    /// `None` if all refuse or fail, as with Apache Kafka, with release 0.1.0, and without Describe on the cluster.
+    /// `None` if all refuse or fail, as with Apache Kafka, and without Describe on the cluster.
     pub(super) fn conditions(&self, brokers: Vec<i32>) -> Option<(i32, NodeConditions)> {
         let hurried = self.with_timeout(CONDITIONS_TIMEOUT);
         let ask = |id: &i32| hurried.summary::<NodeConditions>(Target::Broker(*id), &SummaryRequest::Conditions);
@@ -124,7 +124,7 @@ impl AdminClient {
     }
 
     /// Returns the durability of those of the topics `names` whose configs the client may describe. The result is empty
-    /// for Apache Kafka and for releases up to 0.2.0.
+    /// if the brokers reject the request, as Apache Kafka does.
     ///
     /// A broker's own `log.flush.interval.messages` can override `durability=relaxed`, and only that broker knows its
     /// static settings. A topic is therefore relaxed if any replica that responds says so. If none responds, it counts
@@ -172,7 +172,7 @@ impl AdminClient {
         Ok(self.durabilities(&[topic])?.remove(topic))
     }
 
-    /// Returns the marks of `partitions`. The result is empty for Apache Kafka and for releases up to 0.2.0.
+    /// Returns the marks of `partitions`. The result is empty if the brokers reject the request, as Apache Kafka does.
     pub(super) fn marks(&self, partitions: &[TopicPartition]) -> AdminResult<Vec<(TopicPartition, Marks)>> {
         let mut all = Vec::new();
         for chunk in partitions.chunks(MAX_ROWS) {

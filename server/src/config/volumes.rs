@@ -192,7 +192,7 @@ impl Volumes {
     }
 
     /// Returns the [`DATA_DIRS`] that have Corelog's data. They count without a volume of their own too, because
-    /// release 0.2.0 used `/tmp/kafka-logs` whenever it existed.
+    /// the data of a node of release 0.2.0 can be in a `/tmp/kafka-logs` that is no volume.
     fn used_image_dirs(&self) -> impl Iterator<Item = PathBuf> {
         DATA_DIRS.into_iter().map(|(_, dir)| self.root.join(dir)).filter(|dir| has_own_data(dir))
     }

@@ -117,8 +117,8 @@ fn fit_shards(
 
 /// Returns the most shards and network cores to run by default, and the name of the setting that limits them.
 ///
-/// `memory.high` never takes shards from a node with `recorded_shards`. Release 0.2.0 ignores that limit, and an
-/// upgrade must not change the number of shards.
+/// `memory.high` never takes shards from a node with `recorded_shards`, because an upgrade must not change the number
+/// of shards.
 fn max_serving_cores(host: &Host, settings: &Settings, recorded_shards: Option<usize>) -> (usize, &'static str) {
     let max_within = |available: u64| {
         let memory_bytes = settings.memory.map_or(available / 2, |size| size.bytes(available));

@@ -28,7 +28,7 @@ use super::{Host, mounts};
 use crate::config::Settings;
 use crate::sizing;
 
-/// The name of the saved limit. Release 0.2.0 ignores this file.
+/// The name of the saved limit.
 const FILE: &str = "@iops";
 /// The name of [`FILE`] until it is complete.
 const NEW_FILE: &str = "@iops.new";

@@ -102,7 +102,7 @@ impl Endpoints {
     }
 
     /// Logs the endpoint. If the flag overrides a variable, checks that the cluster in `data_dirs` does not leave its
-    /// objects behind: in release 0.2.0, some variables took precedence. `config` is that of the store in use.
+    /// objects behind: those of release 0.2.0 can be in the variable's store. `config` is that of the store in use.
     ///
     /// The variable's store is contacted only if the flag's does not show the cluster's owner marker. If neither
     /// does, the node starts. The engine then treats a store without the expected marker as down (tiered storage TS6).

@@ -125,7 +125,7 @@ async fn ask_history(
     let found = ask_controller(connection).await?;
     let Some(before) = before.filter(|before| found.epoch > before.epoch) else { return Ok(found) };
     let (epoch, start): (i64, i64) = match ask_source(mirroring, connection, &MirrorRequest::EpochStart).await {
-        // Releases up to 0.3.0 do not know the request.
+        // The source can run a release that does not know the request.
         Err(error) if code_of(&error) == Some(ErrorCode::InvalidRequest) => return Ok(found),
         answer => answer?,
     };

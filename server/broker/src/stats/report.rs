@@ -71,7 +71,7 @@ pub struct NodeStats {
     pub followers: Vec<FollowerReport>,
     /// The brokers of the cluster that the controller has found to be slow.
     pub slow_brokers: Vec<SlowBrokerReport>,
-    /// The value in effect for each flag that affects performance, such as `--memory`. Empty up to release 0.2.0.
+    /// The value in effect for each flag that affects performance, such as `--memory`.
     pub flags: BTreeMap<String, String>,
     /// The bytes that the broker can still store before `--max-disk` deletes records. `None` without that limit, or if
     /// they are unknown.

@@ -65,7 +65,7 @@ impl Decisions {
         status: &MirrorStatus,
         topics: Option<&[String]>,
     ) -> Result<Decisions, Failure> {
-        // A cluster of version 0.3.0 holds none, and does not know the request.
+        // A cluster that cannot hold denials does not know the request either.
         if status.held_denials == 0 {
             return Ok(self);
         }

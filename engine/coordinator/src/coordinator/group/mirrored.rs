@@ -14,7 +14,7 @@ use crate::coordinator::offsets::{CommittedOffset, FetchedOffset, record_bytes};
 use crate::coordinator::{Context, Reply, Step};
 
 /// The version of a copied offset whose group has moved. The mark outlasts the group's members and commits. No round
-/// has a later version, so version 0.1.0 leaves such an offset alone too.
+/// has a later version, so the comparison of versions alone protects such an offset.
 const MOVED: NonZeroU64 = NonZeroU64::MAX;
 
 /// The last search for a group's own commits. The requests of one round for one group arrive together.

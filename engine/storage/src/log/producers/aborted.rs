@@ -42,9 +42,9 @@ impl AbortedTransaction {
 /// Returns the producer id and the first offset of those of `entries` that a consumer of `records` must be told about.
 ///
 /// A consumer skips a producer's batches from the first offset of an entry until that producer's next abort marker. An
-/// entry whose marker compaction has removed would thus hide committed records, and version 0.1.0 could keep such an
-/// entry. An entry is therefore left out if `records` passes its end, and has neither its marker nor one of its
-/// records.
+/// entry whose marker compaction has removed would thus hide committed records, and an index that 0.1.0 wrote can have
+/// such an entry. An entry is therefore left out if `records` passes its end, and has neither its marker nor one of
+/// its records.
 pub(crate) fn listed_for<'a>(
     entries: impl IntoIterator<Item = &'a AbortedTransaction>,
     records: &[Bytes],

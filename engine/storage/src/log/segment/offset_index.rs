@@ -18,8 +18,8 @@ use wire::record::crc::{self, concatenated};
 
 /// Size of an index entry on disk, in bytes.
 pub const ENTRY_BYTES: usize = 48;
-/// The tag of an entry that fits any segment. Checkpoints have such entries, and so do the indexes of releases up to
-/// 0.3.0, which ignore the tag.
+/// The tag of an entry that fits any segment. Checkpoints have such entries, and so do the indexes that releases up
+/// to 0.3.0 wrote.
 pub(crate) const NO_TAG: u32 = 0;
 const TAG_POSITION: usize = 40;
 

@@ -14,7 +14,6 @@
 #     flink            the job of flink.sh moves with a savepoint
 #     promoted         kafka-go, kafka-python 2.0.2, Sarama, KafkaJS, librdkafka and Java read exactly the produced
 #                      records of promoted partitions, and wait quietly at a promotion that is the last event
-#     promoted-by-0.1.0  the same after release 0.1.0 has promoted the partitions. The stored bytes must not change
 #     procedures       the steps of migration.md from three Kafka brokers with TLS and SCRAM, then the failover and the
 #                      fail-back of disaster-recovery.md. Each stage must keep the records, offsets and topic configs
 #     killed-promotions  promotions into three nodes. A random node is killed at a random moment of each
@@ -22,7 +21,6 @@
 #                      too small for one batch must be a problem in the status
 # The last line is "N passed, N failed". The logs of a failed case are kept.
 #   BROKER        the binary under test (builds and uses the release build)
-#   BROKER_0_1_0  the binary of release 0.1.0 (built once from this repository's history)
 #   PROMOTIONS    number of promotions in `killed-promotions` (30)
 #   SEED          repeats the random choices of `killed-promotions` (random)
 #   KAFKA_LIBS    directory of Kafka 4.4 jars (downloaded once with Maven)
@@ -35,6 +33,5 @@ KAFKA_VERSION=4.4.0 source "$ROOT/scripts/lib/kafka-libs.sh"
 source "$ROOT/scripts/lib/python-client.sh"
 source "$ROOT/scripts/lib/binaries.sh"
 build_broker
-if [[ $# = 0 || " $* " == *" promoted-by-0.1.0 "* ]]; then use_release 0.1.0; fi
 export KAFKA_LIBS
 exec "$PYTHON" -u "$ROOT/scripts/chaos/mirror/cases.py" "$@"

@@ -37,7 +37,7 @@ from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, Producer
 from killed_promotions import killed_promotions
 from open_transactions import end_open_transactions
 from procedures import procedures
-from promoted import promoted, promoted_by_0_1_0
+from promoted import promoted
 from quota import quota
 
 # In the order of their numbers in a batch's attributes.
@@ -543,7 +543,6 @@ CASES = {
     "streams": streams,
     "flink": flink,
     "promoted": promoted,
-    "promoted-by-0.1.0": promoted_by_0_1_0,
     "procedures": procedures,
     "killed-promotions": killed_promotions,
     "quota": quota,

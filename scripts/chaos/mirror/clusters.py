@@ -121,14 +121,14 @@ class Proxy:
 class LabCluster(Cluster):
     """The common part of Kafka and Corelog. `nodes`, `ports` and `secure_ports` are indexed by node id."""
 
-    def __init__(self, lab, name, size, binary=BINARY):
+    def __init__(self, lab, name, size):
         self.lab = lab
         # The TLS and SASL settings of the librdkafka clients.
         self.login = {}
         self.ports = {node: free_port() for node in range(1, size + 1)}
         self.secure_ports = {node: free_port() for node in self.ports}
         addresses = {node: f"127.0.0.1:{port}" for node, port in self.ports.items()}
-        super().__init__(binary, addresses, name=name, command_log=lab.work / "commands.log", timeout=TIMEOUT_S + 60)
+        super().__init__(BINARY, addresses, name=name, command_log=lab.work / "commands.log", timeout=TIMEOUT_S + 60)
         self.address = self.bootstrap()
         self.secure_address = ",".join(f"127.0.0.1:{port}" for port in self.secure_ports.values())
         lab.clusters.append(lab.enter_context(self))
@@ -242,8 +242,8 @@ class Corelog(LabCluster):
     Node 1 advertises `proxy` for SASL_SSL, and `plaintext_proxy` for PLAINTEXT.
     """
 
-    def __init__(self, lab, size=3, name="corelog", proxy=None, plaintext_proxy=None, binary=BINARY, memory="512MiB"):
-        super().__init__(lab, name, size, binary)
+    def __init__(self, lab, size=3, name="corelog", proxy=None, plaintext_proxy=None, memory="512MiB"):
+        super().__init__(lab, name, size)
         self.mirror_dir = lab.work / f"{name}-mirrors"
         self.mirror_dir.mkdir()
         users = lab.work / "users"
@@ -253,7 +253,7 @@ class Corelog(LabCluster):
         controllers = controller_list({node: f"127.0.0.1:{free_port()}" for node in self.ports})
         settings = [*SETTINGS, f"default.replication.factor={size}", f"min.insync.replicas={size // 2 + 1}"]
         for node, port in self.ports.items():
-            command = [binary, "--data-dir", lab.work / f"{name}-{node}", "--mirror-dir", self.mirror_dir]
+            command = [BINARY, "--data-dir", lab.work / f"{name}-{node}", "--mirror-dir", self.mirror_dir]
             command += ["--http=off", f"--memory={memory}", "--journal=64MiB", "--shards=2", "--audit-log=off"]
             command += [f"--listen=PLAINTEXT://127.0.0.1:{port}", "--scram-users", users]
             command += [f"--listen=SASL_SSL://127.0.0.1:{self.secure_ports[node]}", "--tls-cert", lab.certificate]

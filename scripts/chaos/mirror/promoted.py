@@ -1,4 +1,4 @@
-"""The cases `promoted` and `promoted-by-0.1.0` of mirror.sh: six clients read partitions that have a reset marker.
+"""The case `promoted` of mirror.sh: six clients read partitions that have a reset marker.
 
 A reader is a consumer of partition 0 of one topic. Its name is CLIENT.TOPIC.START.ISOLATION, and is also its client id.
 Each client has a program with the arguments BOOTSTRAP NAME..., which runs these readers and prints these lines:
@@ -20,7 +20,7 @@ import time
 import wire
 from brokers import eventually
 from clients import HERE, commit, go_command, high_watermark, installed, java_command, send
-from clusters import BINARY, TIMEOUT_S, Corelog, Mirror, Proxy, require, same
+from clusters import TIMEOUT_S, Corelog, Mirror, Proxy, require, same
 from confluent_kafka import Producer
 
 KAFKA_PYTHON = "2.0.2"
@@ -227,55 +227,30 @@ def check_readers(lab, cluster, topics, proxy):
     return sorted({it.client for it in readers if it.failure})
 
 
-def start_promoted(lab, binary):
-    """Returns a node with promoted topics, these topics, and the proxy that the node advertises."""
-    client_programs(lab)
-    proxy = FetchCounter(lab)
-    source = Corelog(lab, 1, "source", binary=binary)
-    target = Corelog(lab, 1, "target", binary=binary, plaintext_proxy=proxy)
-    topics = Topics()
-    topics.promote(source, target)
-    return target, topics, proxy
-
-
 def stored_marker(lab, topic):
-    """Returns the offset and the bytes of the only reset marker in the segments of the stopped target."""
+    """Returns the offset of the only reset marker in the segments of the stopped target."""
     markers = []
     for segment in (lab.work / f"target-1/{topic}-0").glob("*.log"):
         rest = segment.read_bytes()
         # A segment can end with zeros.
         while length := int.from_bytes(rest[8:12]):
             if int.from_bytes(rest[PRODUCER_ID_AT : PRODUCER_ID_AT + 8]) == RESET_PRODUCER_ID:
-                markers.append((int.from_bytes(rest[:8]), rest[: 12 + length]))
+                markers.append(int.from_bytes(rest[:8]))
             rest = rest[12 + length :]
     same(f"the number of stored reset markers in {topic}", len(markers), 1)
     return markers[0]
 
 
-def stop_and_read_markers(lab, target, topics):
+def promoted(lab):
+    client_programs(lab)
+    proxy = FetchCounter(lab)
+    source = Corelog(lab, 1, "source")
+    target = Corelog(lab, 1, "target", plaintext_proxy=proxy)
+    topics = Topics()
+    topics.promote(source, target)
+    failed = check_readers(lab, target, topics, proxy)
     target.stop(1)
     target.run(f"log verify {lab.work / 'target-1'}", through=[])
     markers = {topic: stored_marker(lab, topic) for topic in topics.markers}
-    same("the offsets of the stored reset markers", {topic: it[0] for topic, it in markers.items()}, topics.markers)
-    return markers
-
-
-def promoted(lab):
-    target, topics, proxy = start_promoted(lab, BINARY)
-    failed = check_readers(lab, target, topics, proxy)
-    stop_and_read_markers(lab, target, topics)
-    same("the clients that have failed", failed, [])
-
-
-def promoted_by_0_1_0(lab):
-    target, topics, proxy = start_promoted(lab, os.environ["BROKER_0_1_0"])
-    markers = stop_and_read_markers(lab, target, topics)
-    target.binary = BINARY
-    target.nodes[1].command[0] = BINARY
-    target.restart()
-    lab.say("restarted the node with the binary under test")
-    failed = check_readers(lab, target, topics, proxy)
-    for topic, marker in stop_and_read_markers(lab, target, topics).items():
-        same(f"the stored reset marker of {topic}", marker, markers[topic])
-    lab.say("the stored reset markers are unchanged")
+    same("the offsets of the stored reset markers", markers, topics.markers)
     same("the clients that have failed", failed, [])

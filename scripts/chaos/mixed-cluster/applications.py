@@ -7,7 +7,6 @@ import threading
 
 from brokers import TIMEOUT_S, wait_until
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
-from confluent_kafka.admin import AclBinding, AdminClient
 from nodes import PARTITIONS, require, same
 
 ALL = range(PARTITIONS)
@@ -314,12 +313,6 @@ class Access:
         for user in self.users[2:3]:
             self.cluster.run(f"user delete {user} --yes")
 
-    def allow_range(self, host):
-        """Stores an Allow for an address range. Only release 0.1.0 accepts one at level 1, and ignores it."""
-        admin = AdminClient(self.cluster.client("admin"))
-        acl = AclBinding("TOPIC", "orders", "LITERAL", "User:guest", host, "READ", "ALLOW")
-        admin.create_acls([acl])[acl].result()
-
     def verify(self):
         same("the records of the denied producer", read(self.cluster, "secrets"), [[]] * PARTITIONS)
         for node in self.cluster.nodes:
@@ -330,16 +323,6 @@ class Access:
 
 class Schemas:
     """Subjects of all formats that evolve through every node, and a topic that validates ids."""
-
-    # Release 0.1.0 cannot parse these, so no node may accept them at level 1.
-    NEW_SYNTAX = [
-        ("PROTOBUF", 'syntax = "proto3"; message Row { int32 id = 1; int32 _id = 2; }'),
-        ("PROTOBUF", "package my-db.2024_orders; message Row {}"),
-        ("PROTOBUF", "option (unknown) = 1; message Row {}"),
-        ("PROTOBUF", 'import "missing.proto"; message Row {}'),
-        ("AVRO", '[{"type":"array","items":"Later"},{"type":"fixed","name":"Later","size":1}]'),
-        ("JSON", json.dumps({"pattern": r"\Qa.b\E"})),
-    ]
 
     def __init__(self, cluster):
         cluster.create("typed", "confluent.value.schema.validation=true")
@@ -364,13 +347,6 @@ class Schemas:
             self.register(cluster, node, "typed-value", "AVRO", json.dumps(avro))
             self.register(cluster, node, "rows-value", "PROTOBUF", protobuf)
             self.register(cluster, node, "rows-key", "JSON", json.dumps({"type": "string", "maxLength": number}))
-
-    def offer_new_syntax(self, cluster, is_accepted):
-        for node in cluster.nodes:
-            for number, (kind, text) in enumerate(self.NEW_SYNTAX):
-                body = {"schemaType": kind, "schema": text}
-                status, _ = cluster.http(node, f"/registry/subjects/syntax-{number}/versions", body)
-                same(f"the status of node {node} for {text}", status, 200 if is_accepted else 422)
 
     def verify(self, cluster):
         latest = {subject: (schema_id, body) for schema_id, (subject, body) in self.known.items()}

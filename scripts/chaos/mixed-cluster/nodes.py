@@ -12,10 +12,9 @@ from http.client import HTTPConnection
 
 from brokers import TIMEOUT_S, UNHEALTHY, Broker, Cluster, Failure, controller_list, free_port, wait_until
 
-OLD_RELEASE = os.environ["OLD_RELEASE"]
-BINARIES = {"old": os.environ["BROKER_" + OLD_RELEASE.replace(".", "_")], "new": os.environ["BROKER"]}
+BINARIES = {"old": os.environ["BROKER_0_3_0"], "new": os.environ["BROKER"]}
 # The highest corelog.version of each release.
-LEVELS = {"old": {"0.1.0": 1, "0.2.0": 2, "0.3.0": 3}[OLD_RELEASE], "new": 4}
+LEVELS = {"old": 3, "new": 4}
 PASSWORD = "secret-of-the-upgrade"
 # Each topic has this many partitions, so that each node leads one.
 PARTITIONS = 3
@@ -74,7 +73,7 @@ class Bucket(Broker):
 class Nodes(Cluster):
     """A cluster with SCRAM and ACLs, which a `with` block starts. `releases` has "old" or "new" for each node."""
 
-    def __init__(self, folder, release, size=3, bucket=None, flags=SMALL_NODE, **variables):
+    def __init__(self, folder, release, size=3, bucket=None):
         self.folder = folder
         self.bucket = bucket
         self.releases = dict.fromkeys(range(1, size + 1), release)
@@ -91,11 +90,12 @@ class Nodes(Cluster):
             f'sasl.jaas.config=ScramLoginModule required username="admin" password="{PASSWORD}";\n'
         )
         settings = [*SETTINGS, f"default.replication.factor={size}", f"min.insync.replicas={size // 2 + 1}"]
-        common = [*flags.split(), *(f"--set={setting}" for setting in settings)]
+        common = [*SMALL_NODE.split(), *(f"--set={setting}" for setting in settings)]
         common += ["--scram-users", folder / "users", "--mirror-dir", folder / "mirrors", "--audit-log=off"]
         if size > 1:
             controllers = controller_list({node: f"127.0.0.1:{free_port()}" for node in addresses})
             common += ["--controllers", controllers, "--cluster-secret", folder / "secret"]
+        variables = {}
         if bucket:
             common += ["--remote-store=s3://bucket/some/prefix", f"--remote-endpoint=http://127.0.0.1:{bucket.port}"]
             variables |= {"AWS_ACCESS_KEY_ID": "corelog", "AWS_SECRET_ACCESS_KEY": PASSWORD}

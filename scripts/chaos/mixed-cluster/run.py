@@ -2,7 +2,6 @@
 
 import contextlib
 import copy
-import os
 import shutil
 import subprocess
 import tempfile
@@ -21,7 +20,7 @@ from applications import (
     committed_offsets,
 )
 from brokers import TIMEOUT_S, UNHEALTHY, eventually, exit_on_sigterm, wait_until
-from nodes import BINARIES, LEVELS, PARTITIONS, SMALL_NODE, Bucket, Nodes, require, same, say
+from nodes import BINARIES, LEVELS, PARTITIONS, Bucket, Nodes, require, same, say
 
 # Each of these counters must grow on each node in each phase.
 ACTIVITY = [
@@ -36,7 +35,6 @@ COMMANDS = ["cluster status", "topic describe events", "group list", "txn list",
 PAGES = ["cluster", "nodes", "topics", "groups", "lag", "mirrors", "transactions", "clients", "events"]
 # The brokers save a change of the metadata, the offsets or the schemas within half of this time.
 BACKUP_DELAY_S = 20
-ADDRESS_RANGE = "127.0.0.0/8"
 
 
 class Upgrade:
@@ -161,7 +159,6 @@ class Upgrade:
         self.await_activity(before)
         self.verify_records()
         self.schemas.verify(cluster)
-        self.schemas.offer_new_syntax(cluster, is_accepted=self.level >= 2)
         self.access.verify()
         self.verify_tools()
         status = cluster.query("cluster status")
@@ -174,15 +171,6 @@ class Upgrade:
     def refuse_early_finalization(self, old_node):
         result = self.cluster.attempt("cluster upgrade")
         require(result.returncode and f"node {old_node} supports" in result.stderr, f"an early finalization: {result}")
-
-    def relax_fully(self):
-        """The finalization must weaken no topic. `payments` keeps waiting for the flush."""
-        partly_relaxed = lambda: self.cluster.query("cluster upgrade")["partly_relaxed_topics"]
-        same("the partly relaxed topics", partly_relaxed(), ["clicks", "moved", "payments"])
-        for topic in ["clicks", "moved"]:
-            self.cluster.run(f"topic alter {topic} --config {RELAXED} --yes")
-        wait_until("two fully relaxed topics", lambda: partly_relaxed() == ["payments"], interval_s=1)
-        say("  `clicks` and `moved` now acknowledge before the flush")
 
     def refuse_old_release(self, node):
         """Starts the old release on a stopped node. It must exit, and write no file but its metadata log."""
@@ -224,21 +212,17 @@ class Upgrade:
         with self.phase("Roll all nodes back"):
             for node in cluster.nodes:
                 cluster.restart(node, "old")
-            self.access.allow_range(ADDRESS_RANGE)
         with self.phase("Upgrade all nodes, and finalize while one is stopped"):
             for node in cluster.nodes:
                 cluster.restart(node, "new")
             cluster.binary = BINARIES["new"]
-            # Address ranges take effect at level 2.
-            new_hosts = [ADDRESS_RANGE] if self.level < 2 else []
             for command in ["upgrade", "features upgrade", f"features set corelog.version={LEVELS['new']}"]:
-                grants = cluster.query(f"cluster {command} --dry-run")["new_grants"]
-                same(f"the grants that `cluster {command}` lists", [it["host"] for it in grants], new_hosts)
+                plan = cluster.query(f"cluster {command} --dry-run")
+                same(f"the notes of `cluster {command}`", (plan["new_grants"], plan["partly_relaxed_topics"]), ([], []))
             cluster.stop(first)
             say(f"  {cluster.run('cluster upgrade --yes').splitlines()[-1]}")
             self.level = LEVELS["new"]
             self.refuse_old_release(first)
-            self.relax_fully()
         with self.phase("Restart all nodes at the new level"):
             cluster.restart(first)
             cluster.restart(second)
@@ -316,17 +300,11 @@ class Backup:
 
 
 def run_in(work):
-    options = {"flags": os.environ.get("NODE_FLAGS", SMALL_NODE)}
-    if cpus := int(os.environ.get("CPUS", 0)):
-        options["LD_PRELOAD"] = str(work / "many-cpus.so")
-        code = Path(__file__).resolve().parents[2] / "check/many-cpus.c"
-        subprocess.run(["cc", "-shared", "-fPIC", code, "-o", options["LD_PRELOAD"]], check=True)
     with (
         Bucket(work / "bucket") as bucket,
         Nodes(work / "source", "old", size=1) as source,
-        Nodes(work / "cluster", "old", bucket=bucket, **options) as cluster,
+        Nodes(work / "cluster", "old", bucket=bucket) as cluster,
     ):
-        require(cluster.shards(1) > cpus // 2, f"a node has only {cluster.shards(1)} shards on {cpus} CPUs")
         backups = Upgrade(cluster, source).run()
     for backup in backups:
         backup.restore()

@@ -10,7 +10,7 @@ import org.apache.kafka.common.KafkaException;
 import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.serialization.StringDeserializer;
 
-/** A group member with the Java client. The class Member in clients.py describes its arguments and its output. */
+/** A group member with the Java client. The class Member in test_mirror.py describes its arguments and its output. */
 public final class Member {
     private Member() {}
 

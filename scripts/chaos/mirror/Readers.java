@@ -6,7 +6,7 @@ import org.apache.kafka.clients.consumer.KafkaConsumer;
 import org.apache.kafka.common.TopicPartition;
 import org.apache.kafka.common.serialization.ByteArrayDeserializer;
 
-/** The readers with the Java client. promoted.py describes the arguments and the output. */
+/** The readers with the Java client. test_promoted.py describes the arguments and the output. */
 public final class Readers {
     private Readers() {}
 

@@ -14,7 +14,7 @@ SETTINGS = {"enable.auto.commit": False, "auto.offset.reset": "earliest"}
 
 
 def member(bootstrap, topic, group, protocol):
-    """The class Member in clients.py describes the output. After SIGTERM, commits its records and leaves the group."""
+    """The class Member in test_mirror.py describes the output. After SIGTERM, commits and leaves the group."""
     is_stopping = threading.Event()
     signal.signal(signal.SIGTERM, lambda *_: is_stopping.set())
     consumer = Consumer(SETTINGS | {"bootstrap.servers": bootstrap, "group.id": group, "group.protocol": protocol})

@@ -1,108 +1,69 @@
-"""The producers, readers and group members of mirror.sh."""
+"""The producers and readers of the checks of mirrors."""
 
 import collections
 import contextlib
-import hashlib
-import os
-import shutil
-import subprocess
-import sys
+import math
 import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
-import wire
-from brokers import wait_until
-from clusters import TIMEOUT_S, Pending, require, same, wait
+import tools
+from brokers import TIMEOUT_S, wait_until
+from chaos.mirror.clusters import Lab, LabCluster, wait
+from checked_producer import UNKNOWN, CheckedProducer, Reading
 from confluent_kafka import (
     OFFSET_BEGINNING,
     Consumer,
     ConsumerGroupTopicPartitions,
     IsolationLevel,
     KafkaError,
+    Message,
     Producer,
     TopicPartition,
 )
-from confluent_kafka.admin import OffsetSpec
+from confluent_kafka.admin import OffsetSpec  # type: ignore[attr-defined]
+from kafka_server import JAVA_OPTIONS, java
 
 HERE = Path(__file__).resolve().parent
-USER_CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-CACHE = Path(os.environ.get("MIRROR_CACHE") or USER_CACHE / "corelog-mirror")
 Record = collections.namedtuple("Record", "partition offset key value timestamp headers")
 
 
-def cached(prefix, sources):
-    return CACHE / f"{prefix}-{hashlib.sha256(b''.join(it.read_bytes() for it in sources)).hexdigest()[:16]}"
+def java_command(lab: Lab, source: Path, *options: str) -> list[str]:
+    """Returns the command of a Java file, whose libraries are in the pom.xml beside it."""
+    class_path = tools.java_class_path(tools.jars(source.with_name("pom.xml")), source)
+    return [*java(class_path, [*JAVA_OPTIONS, f"-Djava.io.tmpdir={lab.work}", *options]), source.stem]
 
 
-def java_libs(source):
-    """Returns a directory with the classes of a Java file, and the jars of the pom.xml beside that file."""
-    pom = source.with_name("pom.xml")
-    libs = cached("jars", [pom, source])
-    if not (libs / ".complete").exists():
-        shutil.rmtree(libs, ignore_errors=True)
-        download = ["mvn", "-q", "-B", "-f", pom, "dependency:copy-dependencies", f"-DoutputDirectory={libs}"]
-        subprocess.run(download, check=True)
-        subprocess.run(["javac", "-proc:none", "-d", libs, "-cp", f"{libs}/*", source], check=True)
-        (libs / ".complete").touch()
-    return libs
-
-
-def java_command(lab, source, *properties):
-    libs = java_libs(source)
-    options = ["-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xmx1g", f"-Djava.io.tmpdir={lab.work}", *properties]
-    return ["java", *options, "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", f"{libs}:{libs}/*", source.stem]
-
-
-def python_command(application):
-    return [sys.executable, "-u", HERE / "applications.py", application]
-
-
-def go_command(folder):
-    binary = cached(folder.name, sorted([*folder.glob("go.*"), *folder.glob("*.go")]))
-    if not binary.exists():
-        subprocess.run(["go", "build", "-buildvcs=false", "-o", binary, "."], cwd=folder, check=True)
-    return [binary]
-
-
-def installed(package, command):
-    """Returns a directory into which `command`, with that directory as its last argument, has installed a package."""
-    folder = CACHE / package
-    if not (folder / ".complete").exists():
-        shutil.rmtree(folder, ignore_errors=True)
-        folder.mkdir(parents=True)
-        subprocess.run([*command, folder], check=True)
-        (folder / ".complete").touch()
-    return folder
-
-
-def offset(cluster, topic, partition, spec):
+def offset(cluster: LabCluster, topic: str, partition: int, spec: OffsetSpec) -> int:
     request = {TopicPartition(topic, partition): spec}
     ask = lambda it: it.list_offsets(request, isolation_level=IsolationLevel.READ_UNCOMMITTED)
     return wait(f"an offset of {topic}-{partition}", lambda: cluster.admin(ask)).offset
 
 
-def start_offset(cluster, topic, partition=0):
+def start_offset(cluster: LabCluster, topic: str, partition: int = 0) -> int:
     return offset(cluster, topic, partition, OffsetSpec.earliest())
 
 
-def high_watermark(cluster, topic, partition=0):
+def high_watermark(cluster: LabCluster, topic: str, partition: int = 0) -> int:
     return offset(cluster, topic, partition, OffsetSpec.latest())
 
 
-def committed(cluster, group, topic):
+def committed(cluster: LabCluster, group: str, topic: str) -> dict[int, int]:
     """Returns the group's offset for each partition that has one."""
     ask = lambda it: it.list_consumer_group_offsets([ConsumerGroupTopicPartitions(group)])
     offsets = wait(f"the offsets of {group}", lambda: cluster.admin(ask)).topic_partitions
     return {it.partition: it.offset for it in offsets if it.topic == topic and it.offset >= 0}
 
 
-def commit(cluster, group, topic, position):
+def commit(cluster: LabCluster, group: str, topic: str, position: int) -> None:
     request = [ConsumerGroupTopicPartitions(group, [TopicPartition(topic, 0, position)])]
     wait(f"a commit of {group}", lambda: cluster.admin(lambda it: it.alter_consumer_group_offsets(request)))
-    same(f"the offsets of {group}", committed(cluster, group, topic), {0: position})
+    found = committed(cluster, group, topic)
+    assert found == {0: position}, f"{group} has the offsets {found} after a commit of {position}"
 
 
-def read(cluster, topic, isolation="read_committed"):
+def read(cluster: LabCluster, topic: str, isolation: str = "read_committed") -> list[Record]:
     """Returns all records in order. Fails unless the consumer reaches each high watermark."""
     ends = {partition: high_watermark(cluster, topic, partition) for partition in cluster.partitions(topic)}
     settings = cluster.settings(group_id="reader", enable_auto_commit=False, enable_partition_eof=True)
@@ -111,55 +72,58 @@ def read(cluster, topic, isolation="read_committed"):
     with contextlib.closing(Consumer(settings)) as consumer:
         consumer.assign([TopicPartition(topic, partition, OFFSET_BEGINNING) for partition in ends])
 
-        def has_reached_ends():
+        def has_reached_ends() -> bool:
             for it in consumer.consume(10_000, 0.05):
-                if not it.error():
+                if not (error := it.error()):
                     records.append(Record(*(getattr(it, field)() for field in Record._fields)))
                     continue
-                require(it.error().code() == KafkaError._PARTITION_EOF, f"cannot read {topic}: {it.error()}")
-                if it.offset() >= ends.get(it.partition(), 0):
-                    ends.pop(it.partition(), None)
+                assert error.code() == KafkaError._PARTITION_EOF, f"cannot read {topic}: {error}"
+                partition = it.partition() or 0
+                if (it.offset() or 0) >= ends.get(partition, 0):
+                    ends.pop(partition, None)
             return not ends
 
         wait_until(f"a {isolation} consumer at the end of {topic} on {cluster.name}", has_reached_ends, TIMEOUT_S, 0)
     return sorted(records, key=lambda record: record[:2])
 
 
-def same_records(description, actual, expected):
+def same_records(description: str, actual: Sequence[object], expected: Sequence[object]) -> None:
     """Requires equal lists, which must not be empty, and reports the first difference."""
-    require(expected, f"{description}: there is no record to compare")
+    assert expected, f"{description}: there is no record to compare"
     for found, wanted in zip(actual, expected, strict=False):
-        same(description, found, wanted)
-    same(f"{description}: the number of records", len(actual), len(expected))
+        assert found == wanted, f"{description}: found {found!r:.500}, expected {wanted!r:.500}"
+    assert len(actual) == len(expected), f"{description}: found {len(actual)} records, expected {len(expected)}"
 
 
-def send(producer, topic, records):
+def send(
+    producer: Producer, topic: str, records: Iterable[Mapping[str, Any]]
+) -> list[tuple[Message, KafkaError | None]]:
     """Sends records, each as the arguments of `produce`, and waits. Returns each message with its error, or None."""
-    results = []
+    results: list[tuple[Message, KafkaError | None]] = []
     for record in records:
         producer.produce(topic, **record, on_delivery=lambda error, message: results.append((message, error)))
-    require(producer.flush(TIMEOUT_S) == 0, f"records for {topic} are still unacknowledged")
+    assert producer.flush(TIMEOUT_S) == 0, f"records for {topic} are still unacknowledged"
     return results
 
 
-def write(cluster, topic, values, **settings):
+def write(cluster: LabCluster, topic: str, values: Iterable[bytes], **settings: object) -> None:
     """Writes values to partition 0."""
     producer = Producer(cluster.settings(**{"enable_idempotence": True, **settings}))
     write_with(producer, topic, [{"value": value, "partition": 0} for value in values])
 
 
-def write_with(producer, topic, records):
+def write_with(producer: Producer, topic: str, records: Iterable[Mapping[str, Any]]) -> None:
     errors = [error for _, error in send(producer, topic, records) if error]
-    require(not errors, f"cannot write to {topic}: {errors[:1]}")
+    assert not errors, f"cannot write to {topic}: {errors[:1]}"
 
 
 @contextlib.contextmanager
-def repeating(step, interval_s=0.1):
+def repeating(step: Callable[[], object], interval_s: float = 0.1) -> Iterator[threading.Thread]:
     """Calls `step` in a thread until the block ends or `step` returns False. Its exception fails the block."""
     is_stopping = threading.Event()
     errors = []
 
-    def repeat():
+    def repeat() -> None:
         try:
             while step() is not False and not is_stopping.wait(interval_s):
                 pass
@@ -177,146 +141,66 @@ def repeating(step, interval_s=0.1):
         raise errors[0]
 
 
-class Counter:
-    """Writes the numbers from 0 to each partition of a new topic. `counts` has the acknowledged numbers."""
+class MovingProducer(CheckedProducer):
+    """Writes to a new topic, and moves from cluster to cluster with it. The only tolerated error is that of a fence."""
 
-    def __init__(self, cluster, topic, partitions=3):
+    def __init__(self, cluster: LabCluster, topic: str, partitions: int = 3) -> None:
         cluster.create(topic, partitions)
-        self.topic = topic
-        self.counts = [0] * partitions
-        self.move(cluster)
+        super().__init__(cluster.settings(), topic, partitions, per_second=300, record_bytes=[0])
+        cluster.lab.enter_context(self)
+        # The numbers that no copy may have: a fence has rejected them, or a failover has left them on the source.
+        self.absent: set[int] = set()
 
-    def move(self, cluster):
+    def move(self, cluster: LabCluster) -> None:
         """Restarts the producer on a cluster."""
-        self.producer = Producer(cluster.settings(enable_idempotence=True))
+        self.connection = cluster.settings()
+        self.open()
 
-    def try_write(self, count=10):
-        """Writes `count` numbers to each partition. Returns False if a fence has rejected some."""
-        numbers = lambda first: range(first, first + count)
-        records = [{"partition": at, "value": str(it)} for at, first in enumerate(self.counts) for it in numbers(first)]
-        results = send(self.producer, self.topic, records)
-        for message, error in results:
-            if error:
-                same(f"the error of a write to {self.topic}", error.name(), "TOPIC_AUTHORIZATION_FAILED")
-            else:
-                self.counts[message.partition()] += 1
-        return not any(error for _, error in results)
+    def on_answer(self, number: int, error: str | None, offset: int = UNKNOWN) -> None:
+        if error == "TOPIC_AUTHORIZATION_FAILED":
+            self.absent.add(number)
+        super().on_answer(number, error, offset)
 
-    def write(self, count=10):
-        require(self.try_write(count), f"a write to {self.topic} was rejected")
+    def try_write(self, count: int = 10) -> bool:
+        """Writes `count` records to each partition. Returns False if a fence has rejected some."""
+        goal = self.acknowledged + len(self.absent) + count * self.partitions
+        rejected = len(self.absent)
+        self.write(count * self.partitions)
+        assert self.acknowledged + len(self.absent) == goal, f"cannot write to {self.topic}: {self.problems}"
+        return len(self.absent) == rejected
 
-    def check(self, cluster):
-        """Requires that the cluster has each acknowledged number once, in order."""
-        expected = [(partition, number) for partition, count in enumerate(self.counts) for number in range(count)]
-        found = [(it.partition, int(it.value)) for it in read(cluster, self.topic)]
-        same_records(f"{self.topic} on {cluster.name}", found, expected)
+    def write_each(self, count: int = 10) -> None:
+        assert self.try_write(count), f"a fence has rejected a write to {self.topic}"
 
+    def strand(self, numbers: Iterable[int]) -> None:
+        """Declares that these acknowledged records were not copied. A later copy of one may have any offset."""
+        for number in numbers:
+            self.absent.add(number)
+            self.offsets[number] = UNKNOWN
 
-class Member:
-    """The only member of a group that reads the topic of a Counter.
+    def acknowledged_without_offset(self) -> list[int]:
+        return [it for it in super().acknowledged_without_offset() if it not in self.absent]
 
-    The program gets the arguments BOOTSTRAP TOPIC GROUP PROTOCOL. It prints `record PARTITION VALUE` for each record,
-    then commits, and prints `committed` if that has succeeded. After `revoked`, a commit covers only the later records.
-    All runs append to one log.
-    """
+    def lost(self, stored: Reading) -> list[int]:
+        return [it for it in super().lost(stored) if it not in self.absent]
 
-    def __init__(self, lab, command, counter, group, protocol="classic"):
-        self.lab = lab
-        self.command = command
-        self.counter = counter
-        self.group = group
-        self.protocol = protocol
-        self.process = None
+    @property
+    def counts(self) -> list[int]:
+        """The number of acknowledged records that each partition must have."""
+        kept = [it for it in range(self.sent) if self.acknowledged_at[it] < math.inf and it not in self.absent]
+        return [sum(it % self.partitions == partition for it in kept) for partition in range(self.partitions)]
 
-    def start(self, address):
-        command = [*self.command, address, self.counter.topic, self.group, self.protocol]
-        self.process = self.lab.start(self.group, command)
+    def rank(self, partition: int, number: int) -> int:
+        """Returns the number of records before a consumed one in its partition. A marker makes its offset higher."""
+        is_expected = number % self.partitions == partition and number not in self.absent
+        assert is_expected, f"{self.topic}-{partition} must not have record {number}"
+        earlier = [it for it in list(self.absent) if it < number and it % self.partitions == partition]
+        return number // self.partitions - len(earlier)
 
-    def progress(self):
-        """Returns the committed count of each partition, and the number of records that were read twice.
-
-        Fails at a gap, and at the repetition of a committed record. Only a failed commit can repeat other records.
-        """
-        counts = [0] * len(self.counter.counts)
-        positions = list(counts)
-        uncommitted = {}
-        total = 0
-        for line in self.process.log.read_text(errors="replace").split("\n")[:-1]:
-            if line == "committed":
-                counts = [uncommitted.get(partition, count) for partition, count in enumerate(counts)]
-            elif line == "revoked":
-                uncommitted.clear()
-            elif line.startswith("record "):
-                partition, number = map(int, line.split()[1:])
-                expected = f"{self.group} has read {number} in partition {partition}, expected {positions[partition]}"
-                require(counts[partition] <= number <= positions[partition], expected)
-                positions[partition] = uncommitted[partition] = number + 1
-                total += 1
-        return counts, total - sum(positions)
-
-    def await_counts(self, counts, timeout_s=TIMEOUT_S):
-        """Waits until the member has committed at least `counts`."""
-
-        def has_counts():
-            require(not self.process.ended(), f"the member of {self.group} has exited with {self.process.ending()}")
-            found, _ = self.progress()
-            if any(have < want for have, want in zip(found, counts, strict=False)):
-                raise Pending(found)
-            return True
-
-        wait_until(f"the commit of {counts} by {self.group}", has_counts, timeout_s, 0.2, Pending)
-
-    def await_end(self, timeout_s=TIMEOUT_S):
-        self.await_counts(self.counter.counts, timeout_s)
-
-
-class RawProducers:
-    """Sends the requests of many producers over one connection to each broker. A case can choose their ids."""
-
-    # LEADER_NOT_AVAILABLE, NOT_LEADER_OR_FOLLOWER, the coordinator's errors, and CONCURRENT_TRANSACTIONS.
-    RETRIABLE = (5, 6, *wire.COORDINATOR_ERRORS, 51)
-    TRANSACTIONAL = 0x10
-
-    def __init__(self, cluster):
-        self.clients = collections.deque(wire.Client(port, TIMEOUT_S) for port in cluster.ports.values())
-
-    def request(self, name, version, body, result_of=lambda response: response):
-        """Tries the brokers in turn until one is the leader or the coordinator."""
-
-        def attempt():
-            result = result_of(self.clients[0].request(name, version, body))
-            code = result.get("ErrorCode", result.get("PartitionErrorCode"))
-            if code in self.RETRIABLE:
-                self.clients.rotate()
-                raise Pending(code)
-            same(f"the error code of {name}", code, wire.NONE)
-            return result
-
-        return wait_until(f"a response to {name}", attempt, TIMEOUT_S, 0.01, Pending)
-
-    def init(self, transactional_id=None):
-        """Returns a new producer."""
-        if transactional_id:
-            self.request("FindCoordinator", 1, {"Key": transactional_id, "KeyType": 1})
-        body = {"TransactionalId": transactional_id, "TransactionTimeoutMs": 900_000}
-        response = self.request("InitProducerId", 1, body)
-        return {"TransactionalId": transactional_id} | {it: response[it] for it in ["ProducerId", "ProducerEpoch"]}
-
-    def write_first(self, producer, topic, value):
-        """Writes the producer's first batch to partition 0. A transactional producer's transaction stays open."""
-        transactional_id = producer["TransactionalId"]
-        if transactional_id:
-            body = {f"V3AndBelow{name}": it for name, it in producer.items()}
-            body["V3AndBelowTopics"] = [{"Name": topic, "Partitions": [0]}]
-            result_of = lambda response: response["ResultsByTopicV3AndBelow"][0]["ResultsByPartition"][0]
-            self.request("AddPartitionsToTxn", 3, body, result_of)
-        attributes = self.TRANSACTIONAL if transactional_id else 0
-        batch = wire.batch([wire.record(value)], producer["ProducerId"], producer["ProducerEpoch"], 0, attributes)
-        body = wire.produce(topic, [(0, batch)])
-        if transactional_id:
-            # The body begins with a null transactional id.
-            body = wire.text(transactional_id) + body[2:]
-        self.request(*wire.PRODUCE, body, lambda response: response["Responses"][0]["PartitionResponses"][0])
-
-    def commit(self, producer):
-        self.request("EndTxn", 3, producer | {"Committed": True})
+    def verify_on(self, cluster: LabCluster) -> None:
+        """Requires that the cluster has each record once, in order and at its offset, except for the absent ones."""
+        subject = f"{self.topic} on {cluster.name}"
+        stored = self.read(cluster.settings())
+        self.compare(stored).require_none(subject, allowed=["failed"] if self.absent else [])
+        expected = self.sent - len(self.absent)
+        assert stored.count == expected > 0, f"{subject} has {stored.count} records, expected {expected}"

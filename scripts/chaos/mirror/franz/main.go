@@ -1,4 +1,4 @@
-// A group member with franz-go. The class Member in clients.py describes its arguments and its output.
+// A group member with franz-go. The class Member in test_mirror.py describes its arguments and its output.
 package main
 
 import (

@@ -1,4 +1,4 @@
-// The readers with KafkaJS. promoted.py describes the arguments and the output.
+// The readers with KafkaJS. test_promoted.py describes the arguments and the output.
 // KafkaJS reads only in a group. Each reader has a group of its own name, whose committed offset is the start.
 const { Kafka, logLevel } = require('kafkajs');
 

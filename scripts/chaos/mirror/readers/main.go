@@ -1,4 +1,4 @@
-// The readers with kafka-go and Sarama. promoted.py describes the arguments and the output.
+// The readers with kafka-go and Sarama. test_promoted.py describes the arguments and the output.
 package main
 
 import (

@@ -1,4 +1,4 @@
-"""The readers with kafka-python and librdkafka. promoted.py describes the arguments and the output."""
+"""The readers with kafka-python and librdkafka. test_promoted.py describes the arguments and the output."""
 
 import json
 import logging

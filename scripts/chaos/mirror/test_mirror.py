@@ -1,29 +1,27 @@
-"""The cases of mirror.sh."""
+"""Mirrors (engine/docs/mirroring.md) with Apache Kafka as the source.
 
+A mirror logs in over SASL_SSL with only the ACLs that it needs. Except for `migration`, the cases copy into three
+nodes, and kill brokers on both sides.
+"""
+
+import collections
 import itertools
 import json
 import random
-import shutil
 import sys
-import tempfile
 import time
-import traceback
-from pathlib import Path
 
+import pytest
+import tools
 import wire
-from brokers import UNHEALTHY, Failure, exit_on_sigterm
-from clients import (
+from brokers import TIMEOUT_S, UNHEALTHY, wait_until
+from chaos.mirror.clients import (
     HERE,
-    Counter,
-    Member,
-    RawProducers,
+    MovingProducer,
     commit,
     committed,
-    go_command,
     high_watermark,
     java_command,
-    java_libs,
-    python_command,
     read,
     repeating,
     same_records,
@@ -32,25 +30,135 @@ from clients import (
     write,
     write_with,
 )
-from clusters import KAFKA_LIBS, TIMEOUT_S, Corelog, Kafka, Lab, Mirror, Proxy, require, same, wait
+from chaos.mirror.clusters import (
+    EVERYTHING,
+    Corelog,
+    Mirror,
+    Pending,
+    Proxy,
+    lab_fixture,  # noqa: F401
+    start_clusters,
+    wait,
+)
 from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, Producer
-from killed_promotions import killed_promotions
-from open_transactions import end_open_transactions
-from procedures import procedures
-from promoted import promoted
-from quota import quota
 
 # In the order of their numbers in a batch's attributes.
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
 ATTRIBUTES_AT = 22
-EVERYTHING = "--topics .* --groups .*"
 
 
-def start_clusters(lab, target_size=3, **kafka_options):
-    source = Kafka(lab, **kafka_options)
-    target = Corelog(lab, target_size)
-    source.prepare()
-    return source, target
+class Member:
+    """The only member of a group that reads the topic of a MovingProducer.
+
+    The program gets the arguments BOOTSTRAP TOPIC GROUP PROTOCOL. It prints `record PARTITION VALUE` for each record,
+    then commits, and prints `committed` if that has succeeded. After `revoked`, a commit covers only the later records.
+    All runs append to one log.
+    """
+
+    def __init__(self, lab, command, writer, group, protocol="classic"):
+        self.lab = lab
+        self.command = command
+        self.writer = writer
+        self.group = group
+        self.protocol = protocol
+        self.process = None
+
+    def start(self, address):
+        command = [*self.command, address, self.writer.topic, self.group, self.protocol]
+        self.process = self.lab.start(self.group, command)
+
+    def progress(self):
+        """Returns the committed count of each partition, and the number of records that were read twice.
+
+        Fails at a gap, and at the repetition of a committed record. Only a failed commit can repeat other records.
+        """
+        counts = [0] * self.writer.partitions
+        positions = list(counts)
+        uncommitted = {}
+        total = 0
+        for line in self.process.log.read_text(errors="replace").split("\n")[:-1]:
+            if line == "committed":
+                counts = [uncommitted.get(partition, count) for partition, count in enumerate(counts)]
+            elif line == "revoked":
+                uncommitted.clear()
+            elif line.startswith("record "):
+                partition, number = map(int, line.split()[1:])
+                rank = self.writer.rank(partition, number)
+                assert counts[partition] <= rank <= positions[partition], f"{self.group} in partition {partition}"
+                positions[partition] = uncommitted[partition] = rank + 1
+                total += 1
+        return counts, total - sum(positions)
+
+    def await_counts(self, counts, timeout_s=TIMEOUT_S):
+        """Waits until the member has committed at least `counts`."""
+
+        def has_counts():
+            assert not self.process.ended(), f"the member of {self.group} has exited with {self.process.ending()}"
+            found, _ = self.progress()
+            if any(have < want for have, want in zip(found, counts, strict=False)):
+                raise Pending(found)
+            return True
+
+        wait_until(f"the commit of {counts} by {self.group}", has_counts, timeout_s, 0.2, Pending)
+
+    def await_end(self, timeout_s=TIMEOUT_S):
+        self.await_counts(self.writer.counts, timeout_s)
+
+
+class RawProducers:
+    """Sends the requests of many producers over one connection to each broker. A case can choose their ids."""
+
+    # LEADER_NOT_AVAILABLE, NOT_LEADER_OR_FOLLOWER, the coordinator's errors, and CONCURRENT_TRANSACTIONS.
+    RETRIABLE = (5, 6, *wire.COORDINATOR_ERRORS, 51)
+    TRANSACTIONAL = 0x10
+
+    def __init__(self, cluster):
+        self.clients = collections.deque(wire.Client(port, TIMEOUT_S) for port in cluster.ports.values())
+
+    def request(self, name, version, body, result_of=lambda response: response):
+        """Tries the brokers in turn until one is the leader or the coordinator."""
+
+        def attempt():
+            result = result_of(self.clients[0].request(name, version, body))
+            code = result.get("ErrorCode", result.get("PartitionErrorCode"))
+            if code in self.RETRIABLE:
+                self.clients.rotate()
+                raise Pending(code)
+            assert code == wire.NONE, f"the error code of {name}"
+            return result
+
+        return wait_until(f"a response to {name}", attempt, TIMEOUT_S, 0.01, Pending)
+
+    def init(self, transactional_id=None):
+        """Returns a new producer."""
+        if transactional_id:
+            self.request("FindCoordinator", 1, {"Key": transactional_id, "KeyType": 1})
+        body = {"TransactionalId": transactional_id, "TransactionTimeoutMs": 900_000}
+        response = self.request("InitProducerId", 1, body)
+        return {"TransactionalId": transactional_id} | {it: response[it] for it in ["ProducerId", "ProducerEpoch"]}
+
+    def write_first(self, producer, topic, value):
+        """Writes the producer's first batch to partition 0. A transactional producer's transaction stays open."""
+        transactional_id = producer["TransactionalId"]
+        if transactional_id:
+            body = {f"V3AndBelow{name}": it for name, it in producer.items()}
+            body["V3AndBelowTopics"] = [{"Name": topic, "Partitions": [0]}]
+            result_of = lambda response: response["ResultsByTopicV3AndBelow"][0]["ResultsByPartition"][0]
+            self.request("AddPartitionsToTxn", 3, body, result_of)
+        attributes = self.TRANSACTIONAL if transactional_id else 0
+        batch = wire.batch([wire.record(value)], producer["ProducerId"], producer["ProducerEpoch"], 0, attributes)
+        body = wire.produce(topic, [(0, batch)])
+        if transactional_id:
+            # The body begins with a null transactional id.
+            body = wire.text(transactional_id) + body[2:]
+        self.request(*wire.PRODUCE, body, lambda response: response["Responses"][0]["PartitionResponses"][0])
+
+    def commit(self, producer):
+        self.request("EndTxn", 3, producer | {"Committed": True})
+
+
+def python_command(application):
+    return [sys.executable, "-u", HERE / "applications.py", application]
 
 
 def values(prefix, count):
@@ -64,42 +172,44 @@ def compare(source, target, topic, isolation="read_committed"):
     return records
 
 
-def migration(lab):
+@pytest.mark.ci
+def test_migration(lab):
+    """A producer and a group move from one Kafka node to one Corelog node."""
     source, target = start_clusters(lab, target_size=1)
-    counter = Counter(source, "orders")
-    member = Member(lab, python_command("member"), counter, "billing")
+    writer = MovingProducer(source, "orders")
+    member = Member(lab, python_command("member"), writer, "billing")
     member.start(source.address)
-    with repeating(counter.try_write) as producer:
+    with repeating(writer.try_write) as writing:
         member.await_counts([100] * 3)
         mirror = Mirror(source, target, EVERYTHING)
         mirror.sync()
         mirror.verify(["orders"])
-        same("the exit status of the group's member", member.process.stop(), 0)
+        assert member.process.stop() == 0, "the exit status of the group's member"
         moved_at, _ = member.progress()
-        wait("records that the group has not read", lambda: min(counter.counts) > max(moved_at))
-        require(producer.is_alive(), "the producer has stopped before the fence")
+        wait("records that the group has not read", lambda: min(writer.counts) > max(moved_at))
+        assert writing.is_alive(), "the producer has stopped before the fence"
         source.fence("orders")
-        wait("the producer's rejection by the fence", lambda: not producer.is_alive())
+        wait("the producer's rejection by the fence", lambda: not writing.is_alive())
     lab.say("the source is fenced")
     mirror.run("promote", "--yes")
-    same("the copied offsets", committed(target, "billing", "orders"), dict(enumerate(moved_at)))
+    assert committed(target, "billing", "orders") == dict(enumerate(moved_at)), "the copied offsets"
     member.start(target.address)
-    counter.move(target)
-    counter.write(100)
+    writer.move(target)
+    writer.write_each(100)
     member.await_end()
-    same("the committed and the repeated records", member.progress(), (counter.counts, 0))
+    assert member.progress() == (writer.counts, 0), "the committed and the repeated records"
     mirror.verify(["orders"])
     mirror.run("delete", "--yes")
-    counter.check(target)
-    lab.say(f"{sum(counter.counts)} records, each read once")
+    writer.verify_on(target)
+    lab.say(f"{sum(writer.counts)} records, each read once")
 
 
 def tiered_options(lab):
     """Returns the options for a Kafka node that has a directory as its remote tier."""
-    libs = lab.work / "kafka-libs"
-    libs.mkdir()
-    for jar in [*Path(KAFKA_LIBS).glob("*.jar"), *java_libs(HERE / "Member.java").glob("*-test-fixtures.jar")]:
-        (libs / jar.name).symlink_to(jar.resolve())
+    jars = lab.work / "kafka-jars"
+    jars.mkdir()
+    for jar in [*tools.kafka_jars().glob("*.jar"), *tools.jars(HERE / "pom.xml").glob("*-test-fixtures.jar")]:
+        (jars / jar.name).symlink_to(jar.resolve())
     (lab.work / "remote").mkdir()
     settings = [
         "remote.log.storage.system.enable=true",
@@ -111,7 +221,7 @@ def tiered_options(lab):
         "rlmm.config.remote.log.metadata.topic.num.partitions=1",
         "remote.log.manager.task.interval.ms=500",
     ]
-    return {"libs": libs, "settings": settings}
+    return {"jars": jars, "settings": settings}
 
 
 def first_codec(cluster, topic):
@@ -124,7 +234,9 @@ def first_codec(cluster, topic):
     return CODECS[batches[ATTRIBUTES_AT] & 7]
 
 
-def records(lab):
+@pytest.mark.nightly
+def test_records(lab):
+    """All codecs, LogAppendTime, aborted transactions, and a compacted, a trimmed and a tiered topic."""
     source, target = start_clusters(lab, **tiered_options(lab))
     configs = {codec: {} for codec in CODECS} | {
         "append-time": {"message.timestamp.type": "LogAppendTime"},
@@ -161,7 +273,7 @@ def records(lab):
 
     write_transactions()
     first_segment = lab.work / f"kafka-1/tiered-0/{0:020}.log"
-    require(first_segment.exists(), f"Kafka has no segment {first_segment}")
+    assert first_segment.exists(), f"Kafka has no segment {first_segment}"
     with repeating(write_wave):
         wait("the eviction of a tiered segment", lambda: not first_segment.exists())
         has_gap = lambda offsets: offsets[-1] - offsets[0] >= len(offsets)
@@ -180,24 +292,26 @@ def records(lab):
     wait("the copy's log start", lambda: [start_offset(target, "trimmed", it) for it in range(2)] == [65, 65])
     mirror.verify([*configs, "transactions"])
     for topic in [*CODECS, "append-time", "tiered"]:
-        same(f"the number of records in {topic}", len(compare(source, target, topic)), 40 * len(waves))
-    same("the number of records in trimmed", len(compare(source, target, "trimmed")), 40 * len(waves) - 2 * 65)
-    same("the codecs", [first_codec(target, codec) for codec in CODECS], CODECS)
-    same("the timestamp types", {it.timestamp[0] for it in read(target, "append-time")}, {TIMESTAMP_LOG_APPEND_TIME})
-    same("the committed records", len(compare(source, target, "transactions")), 6 * 40)
-    same("the uncommitted records", len(compare(source, target, "transactions", "read_uncommitted")), 12 * 40)
+        assert len(compare(source, target, topic)) == 40 * len(waves), f"the number of records in {topic}"
+    assert len(compare(source, target, "trimmed")) == 40 * len(waves) - 2 * 65, "the number of records in trimmed"
+    assert [first_codec(target, codec) for codec in CODECS] == CODECS, "the codecs"
+    assert {it.timestamp[0] for it in read(target, "append-time")} == {TIMESTAMP_LOG_APPEND_TIME}, "the timestamp types"
+    assert len(compare(source, target, "transactions")) == 6 * 40, "the committed records"
+    assert len(compare(source, target, "transactions", "read_uncommitted")) == 12 * 40, "the uncommitted records"
     written = {it["key"]: it["value"] for wave in waves for it in wave}
     for cluster in [source, target]:
         latest = {it.key.decode(): it.value and it.value.decode() for it in read(cluster, "compacted")}
         same_records(f"compacted on {cluster.name}", sorted(latest.items()), sorted(written.items()))
     ((_, error),) = send(Producer(target.settings()), "none", [{"value": "local"}])
-    same("the result of a write to a copy", error and error.name(), "POLICY_VIOLATION")
-    same("the skipped offsets", mirror.status()["skipped_offsets"], 0)
+    assert (error and error.name()) == "POLICY_VIOLATION", "the result of a write to a copy"
+    assert mirror.status()["skipped_offsets"] == 0, "the skipped offsets"
     wait("a status without problems", lambda: target.attempt("mirror status").returncode == 0)
     lab.say(f"{len(waves)} waves of records are the same on both clusters")
 
 
-def failover(lab):
+@pytest.mark.nightly
+def test_failover(lab):
+    """The source dies during transactions. Old and new producer ids then write to the copy."""
     source, target = start_clusters(lab)
     transactional_ids = [f"writer-{number}" for number in range(20)]
     raw = RawProducers(target)
@@ -210,14 +324,14 @@ def failover(lab):
         raw.write_first(producer | {"TransactionalId": None}, "shared", value)
     source.create("open")
     source.create("output", 3)
-    counter = Counter(source, "input")
+    writer = MovingProducer(source, "input")
     mirror = Mirror(source, target, EVERYTHING)
-    counter.write(100)
+    writer.write_each(100)
     mirror.sync()
     source.crash()
     pipeline = lab.start("pipeline", [*python_command("pipeline"), source.address, "input", "output"])
     has_progress = lambda: len(committed(target, "pipeline", "input")) == 3
-    with repeating(counter.write):
+    with repeating(writer.write_each):
         pipeline.wait_until("copied offsets of the pipeline", has_progress, TIMEOUT_S, 0.5)
         target.crash(1)
         mirror.sync()
@@ -226,15 +340,15 @@ def failover(lab):
             raw.write_first(raw.init(transactional_id), "open", b"never committed")
         wait("the open transactions", lambda: mirror.partitions("open")[0]["open_transactions"] == 20)
     # The pipeline and the mirror are busy with these records when the source dies.
-    counter.write(5000)
+    writer.write_each(5000)
     pipeline.check_running()
     source.kill()
     pipeline.kill()
     target.crash(2)
     mirror.run("failover", "--yes")
     lab.say("failed over")
-    same("the committed records of the open transactions", read(target, "open"), [])
-    same("the records of the open transactions", len(read(target, "open", "read_uncommitted")), 20)
+    assert read(target, "open") == [], "the committed records of the open transactions"
+    assert len(read(target, "open", "read_uncommitted")) == 20, "the records of the open transactions"
     target.crash(3)
 
     raw = RawProducers(target)
@@ -252,27 +366,30 @@ def failover(lab):
     same_records("shared", [it.value for it in read(target, "shared")], expected)
     same_records("open", [it.value for it in read(target, "open")], restarted)
 
-    inputs = [(it.partition, int(it.value)) for it in read(target, "input")]
-    counter.counts = [sum(it[0] == partition for it in inputs) for partition in range(3)]
-    counter.move(target)
-    counter.write(100)
-    counter.check(target)
+    # The failover loses the last records of each partition.
+    copied_counts = collections.Counter(it.partition for it in read(target, "input"))
+    writer.strand(it for it in range(writer.sent) if it // 3 >= copied_counts[it % 3])
+    writer.move(target)
+    writer.write_each(100)
+    writer.verify_on(target)
     ends = {partition: high_watermark(target, "input", partition) for partition in range(3)}
     pipeline = lab.start("pipeline", [*python_command("pipeline"), target.address, "input", "output"])
     pipeline.wait_until("the end of the input", lambda: committed(target, "pipeline", "input") == ends, TIMEOUT_S, 0.5)
     outputs = [(it.partition, it.value) for it in read(target, "output")]
     missing = {(it.partition, it.value) for it in read(target, "input")} - set(outputs)
-    same("the inputs without an output", sorted(missing), [])
-    lab.say(f"no input is skipped; {len(outputs) - len(set(outputs))} of {sum(counter.counts)} are repeated")
+    assert sorted(missing) == [], "the inputs without an output"
+    lab.say(f"no input is skipped; {len(outputs) - len(set(outputs))} of {sum(writer.counts)} are repeated")
 
     source.restart()
     # The source could assign one of the producer ids that were forged above.
     write(source, "shared", values("stranded", 10), enable_idempotence=False)
     wait("the stranded offsets", lambda: mirror.status()["stranded_offsets"] >= 10)
-    same("the records after the source's return", len(read(target, "shared")), len(expected))
+    assert len(read(target, "shared")) == len(expected), "the records after the source's return"
 
 
-def divergence(lab):
+@pytest.mark.nightly
+def test_divergence(lab):
+    """An unclean election, a recreated topic, and retention that passes a paused mirror."""
     source, target = start_clusters(lab, size=3)
     source.create("elected", configs={"unclean.leader.election.enable": "true"}, replicas=[2, 3])
     for topic in ["recreated", "expired"]:
@@ -291,14 +408,14 @@ def divergence(lab):
     mirror.sync()
     mirror.verify(topics)
     kept = {topic: compare(source, target, topic) for topic in ["elected", "recreated"]}
-    same("the records before the unclean election", len(kept["elected"]), 200)
+    assert len(kept["elected"]) == 200, "the records before the unclean election"
 
     # While the mirror is paused, the source's logs grow past the copies, so their lengths show no divergence.
     mirror.run("alter", "--pause")
     source.kill(3)
     source.restart(2)
     await_leader(2)
-    same("the source's end after the unclean election", high_watermark(source, "elected"), 100)
+    assert high_watermark(source, "elected") == 100, "the source's end after the unclean election"
     write(source, "elected", values("third", 300))
     source.run("topic delete recreated --yes")
     source.create("recreated", replicas=[1])
@@ -309,13 +426,13 @@ def divergence(lab):
     source.run("topic alter expired --unset retention.ms --yes")
     write(source, "expired", values("third", 50))
     target.crash(1)
-    same("the records of the paused copy", len(read(target, "expired")), 100)
+    assert len(read(target, "expired")) == 100, "the records of the paused copy"
     mirror.run("alter", "--resume")
 
     stops = lambda: {topic: stop["reason"] for topic, _, stop in mirror.status()["some_stopped"]}
     wait("two stopped partitions", lambda: len(stops()) >= 2)
     target.crash(2)
-    same("the stopped partitions", stops(), {"elected": "diverged", "recreated": "topic_recreated"})
+    assert stops() == {"elected": "diverged", "recreated": "topic_recreated"}, "the stopped partitions"
     lab.say("both partitions have stopped")
     mirror.run("status", statuses=[UNHEALTHY])
     mirror.run("verify", "--topics elected", statuses=[UNHEALTHY])
@@ -323,8 +440,8 @@ def divergence(lab):
     for topic, expected in kept.items():
         same_records(f"the stopped topic {topic}", read(target, topic), expected)
     wait("the end of the skip", lambda: high_watermark(target, "expired") == 650)
-    same("the records after the skip", len(compare(source, target, "expired")), 50)
-    same("the skipped offsets", mirror.status()["skipped_offsets"], 500)
+    assert len(compare(source, target, "expired")) == 50, "the records after the skip"
+    assert mirror.status()["skipped_offsets"] == 500, "the skipped offsets"
 
     mirror.run("resync", "--yes")
     mirror.sync()
@@ -333,7 +450,9 @@ def divergence(lab):
         compare(source, target, topic)
 
 
-def failback(lab):
+@pytest.mark.nightly
+def test_failback(lab):
+    """From Corelog to Corelog, and back with `attach`."""
     proxy = Proxy(lab)
     old = Corelog(lab, 3, "old")
     new = Corelog(lab, 1, "new", proxy)
@@ -341,25 +460,25 @@ def failback(lab):
     history_bytes = 20 << 20
     write(old, "history", [random.randbytes(1024) for _ in range(history_bytes // 1024)], batch_size=16384)
     commit(old, "readers", "history", 1000)
-    counter = Counter(old, "orders")
+    writer = MovingProducer(old, "orders")
     topics = ["history", "orders"]
     forward = Mirror(old, new, EVERYTHING)
-    with repeating(counter.write):
+    with repeating(writer.write_each):
         forward.sync()
         old.crash(1)
         new.crash()
     old.fence(*topics)
     forward.promote()
-    same("the copied offsets", committed(new, "readers", "history"), {0: 1000})
-    counter.move(new)
-    counter.write(100)
+    assert committed(new, "readers", "history") == {0: 1000}, "the copied offsets"
+    writer.move(new)
+    writer.write_each(100)
     write(new, "history", values("new", 100))
     commit(new, "readers", "history", 2000)
 
     back = Mirror(new, old, EVERYTHING)
     attached = json.loads(back.run("attach", "--yes --json"))["topics"]
-    same("the attached topics", [it["topic"] for it in attached], topics)
-    with repeating(counter.write):
+    assert [it["topic"] for it in attached] == topics, "the attached topics"
+    with repeating(writer.write_each):
         back.sync()
         old.crash(2)
         new.crash()
@@ -367,30 +486,37 @@ def failback(lab):
     back.promote()
     fetched = proxy.response_bytes
     lab.say(f"the way back took {fetched} bytes, for a topic of {history_bytes} bytes")
-    require(0 < fetched < history_bytes / 10, f"the mirror has fetched {fetched} bytes, expected only the new records")
+    assert 0 < fetched < history_bytes / 10, f"the mirror has fetched {fetched} bytes, expected only the new records"
     back.verify(topics)
-    same("the records of history", len(compare(new, old, "history")), history_bytes // 1024 + 100)
-    same("the offsets after the return", committed(old, "readers", "history"), {0: 2000})
-    counter.move(old)
-    counter.write(100)
-    counter.check(old)
+    assert len(compare(new, old, "history")) == history_bytes // 1024 + 100, "the records of history"
+    assert committed(old, "readers", "history") == {0: 2000}, "the offsets after the return"
+    writer.move(old)
+    writer.write_each(100)
+    writer.verify_on(old)
 
 
-def groups(lab, protocol):
+@pytest.mark.nightly
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("protocol", ["classic", "consumer"])
+def test_groups(lab, protocol):
+    """Groups of three clients move before, during and after a promotion.
+
+    Half of them restart, and the others keep running while their address is switched.
+    """
     commands = {
         "java": java_command(lab, HERE / "Member.java"),
         "librdkafka": python_command("member"),
-        "franz-go": go_command(HERE / "franz"),
+        "franz-go": [tools.go_program(HERE / "franz")],
     }
     proxies = {moment: Proxy(lab) for moment in ["before", "during", "after"]}
     source, target = start_clusters(lab, proxies=proxies.values())
-    counter = Counter(source, "orders")
-    counter.write(100)
+    writer = MovingProducer(source, "orders")
+    writer.write_each(100)
     # The consumers must see a leader epoch above 0 on the source.
     source.crash()
     members = {}
     for moment, way, client in itertools.product(proxies, ["restarted", "switched"], commands):
-        member = Member(lab, commands[client], counter, f"{client}-{way}-{moment}", protocol)
+        member = Member(lab, commands[client], writer, f"{client}-{way}-{moment}", protocol)
         member.start(proxies[moment].address if way == "switched" else source.address)
         members[moment, way, client] = member
     mirror = Mirror(source, target, EVERYTHING)
@@ -403,12 +529,12 @@ def groups(lab, protocol):
             try:
                 if member.group not in failures:
                     member.await_end(max(0, round(deadline - time.monotonic())))
-            except Failure as failure:
+            except AssertionError as failure:
                 failures[member.group] = failure
                 lab.say(f"failed: {failure}")
 
     def write_and_read():
-        counter.write(100)
+        writer.write_each(100)
         await_members()
 
     def move(moment):
@@ -416,7 +542,7 @@ def groups(lab, protocol):
         proxies[moment].switch(None)
         for member in restarted:
             member.process.kill()
-        counter.write(100)
+        writer.write_each(100)
         mirror.sync()
         proxies[moment].switch(target.ports[1])
         for member in restarted:
@@ -431,154 +557,21 @@ def groups(lab, protocol):
     # The promotion waits for the fence.
     mirror.run("promote", "--yes --no-wait")
     move("during")
-    same("the partitions that are being promoted", mirror.status()["partitions"]["promoting"], 3)
+    assert mirror.status()["partitions"]["promoting"] == 3, "the partitions that are being promoted"
     write_and_read()
     source.fence("orders")
     target.crash(2)
     mirror.await_writable()
-    counter.move(target)
+    writer.move(target)
     move("after")
     source.kill()
     write_and_read()
-    counter.check(target)
-    same("the groups that have failed", list(failures), [])
+    writer.verify_on(target)
+    assert list(failures) == [], "the groups that have failed"
     for (_, way, _), member in members.items():
         counts, repeated = member.progress()
-        same(f"the records of {member.group}", counts, counter.counts)
+        assert counts == writer.counts, f"the records of {member.group}"
         if repeated:
             # A running member can fetch before it learns that the new coordinator does not know its member id.
-            require(way == "switched", f"{member.group} has repeated {repeated} records")
+            assert way == "switched", f"{member.group} has repeated {repeated} records"
             lab.say(f"{member.group} has repeated {repeated} records whose commit had failed")
-
-
-def run_java(lab, command, *arguments):
-    """Runs a Java program to its end, and returns its output."""
-    process = lab.start(arguments[0], [*command, *arguments])
-    status = process.process.wait(TIMEOUT_S + 60)
-    require(status == 0, f"`{command[-1]} {arguments[0]}` exited with status {status}: {process.printed()[-1000:]}")
-    return process.printed()
-
-
-def streams(lab):
-    program = HERE.parent / "kill-streams/WordCount.java"
-    word_count = java_command(lab, program)
-    source, target = start_clusters(lab)
-    run_java(lab, word_count, "create", source.address)
-    mirror = Mirror(source, target, EVERYTHING)
-    application = lab.start("application", [*word_count, "run", source.address, lab.work / "state"])
-    consumed = lambda cluster: sum(committed(cluster, "word-count", "lines").values())
-
-    def generate(cluster, first, end):
-        run_java(lab, word_count, "generate", cluster.address, first, end, 2)
-
-    generate(source, 0, 10_000)
-    application.wait_until("the first counts", lambda: high_watermark(source, "counts") > 0, TIMEOUT_S, 0.5)
-    # Kafka is killed while the application is idle. A kill during its transactions can leave one open on Kafka.
-    run_java(lab, word_count, "check", source.address, 10_000, TIMEOUT_S)
-    source.crash()
-    generator = lab.start("generator", [*word_count, "generate", source.address, 10_000, 50_000, 20])
-    target.crash(1)
-    application.wait_until("further counts", lambda: consumed(source) > 15_000, TIMEOUT_S, 0.5)
-    # The promotion must wait until the source has aborted the application's open transactions.
-    application.kill()
-    same("the generator's exit status", generator.process.wait(TIMEOUT_S), 0)
-    generate(source, 50_000, 55_000)
-    source.fence("*")
-    mirror.promote()
-    same("the copied offsets", consumed(target), consumed(source))
-    lab.say(f"the application moves after {consumed(target)} of 55000 lines")
-    source.kill()
-    lab.start("application", [*word_count, "run", target.address, lab.work / "state"])
-    generate(target, 55_000, 60_000)
-    target.crash(2)
-    checker = java_command(lab, program, "-Dinput.markers=4")
-    lab.say(run_java(lab, checker, "check", target.address, 60_000, TIMEOUT_S).splitlines()[-1])
-
-
-def flink(lab):
-    running_count = java_command(lab, HERE.parent / "flink/RunningCount.java")
-    source, target = start_clusters(lab)
-    run_java(lab, running_count, "create", source.address)
-    mirror = Mirror(source, target, EVERYTHING)
-    files = [lab.work / "checkpoints", lab.work / "fail"]
-    job = lab.start("job", [*running_count, "run-to-savepoint", source.address, *files, lab.work / "save"])
-    generator = lab.start("generator", [*running_count, "generate", source.address, lab.work / "stop"])
-
-    def await_checkpoints():
-        count = lambda: job.printed().count("CHECKPOINT ")
-        goal = count() + 3
-        job.wait_until("three checkpoints with output", lambda: count() >= goal, TIMEOUT_S, 0.5)
-
-    await_checkpoints()
-    source.crash()
-    target.crash(1)
-    await_checkpoints()
-    (lab.work / "save").touch()
-    same("the job's exit status", job.process.wait(TIMEOUT_S), 0)
-    (savepoint,) = [line.split()[1] for line in job.printed().splitlines() if line.startswith("SAVEPOINT ")]
-    stopped_at = high_watermark(source, "numbers")
-    wait("input after the savepoint", lambda: high_watermark(source, "numbers") > stopped_at)
-    (lab.work / "stop").touch()
-    same("the generator's exit status", generator.process.wait(TIMEOUT_S), 0)
-    (count,) = [line for line in generator.printed().splitlines() if line.isdigit()]
-    # The kill of Kafka can leave a committed transaction without its marker.
-    end_open_transactions(source)
-    source.fence("*")
-    mirror.promote()
-    source.kill()
-    job = lab.start("job", [*running_count, "resume", target.address, *files, savepoint])
-    job.wait_until("the restore of the savepoint", lambda: "RESTORED " in job.printed(), TIMEOUT_S, 0.5)
-    target.crash(2)
-    lab.say(run_java(lab, running_count, "check", target.address, count, TIMEOUT_S).splitlines()[-1])
-
-
-CASES = {
-    "migration": migration,
-    "records": records,
-    "failover": failover,
-    "divergence": divergence,
-    "failback": failback,
-    "groups-classic": lambda lab: groups(lab, "classic"),
-    "groups-consumer": lambda lab: groups(lab, "consumer"),
-    "streams": streams,
-    "flink": flink,
-    "promoted": promoted,
-    "procedures": procedures,
-    "killed-promotions": killed_promotions,
-    "quota": quota,
-}
-
-
-def passes(name):
-    print(name)
-    began = time.monotonic()
-    work = Path(tempfile.mkdtemp(prefix=f"corelog-mirror-{name}."))
-    try:
-        with Lab(work) as lab:
-            CASES[name](lab)
-            for cluster in lab.clusters:
-                cluster.check_running()
-    except Exception:
-        traceback.print_exc(file=sys.stdout)
-        print(f"FAIL  {name}; its logs are in {work}")
-        return False
-    finally:
-        for folder in filter(Path.is_dir, list(work.iterdir())):
-            shutil.rmtree(folder)
-    shutil.rmtree(work)
-    print(f"pass  {name} in {time.monotonic() - began:.0f} s")
-    return True
-
-
-def main(names):
-    for name in names:
-        if name not in CASES:
-            sys.exit(f"unknown case {name}; expected one of: {' '.join(CASES)}")
-    exit_on_sigterm()
-    results = [passes(name) for name in names or CASES]
-    print(f"{results.count(True)} passed, {results.count(False)} failed")
-    sys.exit(not all(results))
-
-
-if __name__ == "__main__":
-    main(sys.argv[1:])

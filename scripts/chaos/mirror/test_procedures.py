@@ -1,4 +1,4 @@
-"""The case `procedures` of mirror.sh: server/docs/migration.md, then server/docs/disaster-recovery.md, step by step.
+"""server/docs/migration.md, then server/docs/disaster-recovery.md, step by step.
 
 Three Kafka brokers move to the cluster `east`, which fails over to `west` and gets its topics back. The applications,
 the mirrors and the administrator log in with SCRAM over TLS. The comments name the sections and steps of the pages.
@@ -13,11 +13,23 @@ import subprocess
 import uuid
 from base64 import urlsafe_b64encode
 
-from brokers import UNHEALTHY, Broker, free_port, wait_until
-from clients import Counter, committed, read, same_records, write_with
-from clusters import BINARY, KAFKA_LIBS, PASSWORD, TIMEOUT_S, Corelog, Kafka, LabCluster, Mirror, require, same, wait
+import pytest
+import tools
+from brokers import TIMEOUT_S, UNHEALTHY, Broker, free_port, wait_until
+from chaos.mirror.clients import MovingProducer, committed, read, same_records, write_with
+from chaos.mirror.clusters import (
+    PASSWORD,
+    Kafka,
+    LabCluster,
+    Mirror,
+    lab_fixture,  # noqa: F401
+    wait,
+)
 from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import ConfigResource
+from kafka_server import java
+
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(1800)]
 
 GROUP = "billing"
 SELECTION = "--topics .* --groups .* --acls"
@@ -51,12 +63,11 @@ def config_flags(configs):
 
 def kafka_tool(lab, tool, *arguments):
     """Runs the class behind one of Kafka's shell scripts, and returns its output."""
-    java = ["java", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xmx256m", "-cp", f"{KAFKA_LIBS}/*"]
-    command = [*java, "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", tool, *map(str, arguments)]
+    command = [*java(f"{tools.kafka_jars()}/*"), tool, *map(str, arguments)]
     result = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S)
     with (lab.work / "commands.log").open("a") as log:
         print(tool, *arguments, f"\n{result.stdout}{result.stderr}", file=log)
-    require(result.returncode == 0, f"{tool} exited with status {result.returncode}: {result.stdout}{result.stderr}")
+    assert result.returncode == 0, f"{tool} exited with status {result.returncode}: {result.stdout}{result.stderr}"
     return result.stdout
 
 
@@ -98,8 +109,6 @@ def create_mirror_user(cluster):
 class ConvertedCorelog(LabCluster):
     """Corelog with copies of Kafka's server.properties: migration.md, step 1. Its commands use a context."""
 
-    await_ready = Corelog.await_ready
-
     def __init__(self, lab, name, kafka):
         super().__init__(lab, name, len(kafka.nodes))
         self.mirror_dir = lab.work / f"{name}-mirrors"
@@ -118,14 +127,15 @@ class ConvertedCorelog(LabCluster):
             text = re.sub(r"(?m)^log\.dirs=.*", f"log.dirs={lab.work}/{name}-{node}", text)
             properties = lab.work / f"{name}-{node}.properties"
             properties.write_text(text)
-            command = [BINARY, "--config", properties, "--http=off", "--memory=256MiB", "--journal=64MiB", "--shards=1"]
+            command = [lab.binary, "--config", properties, "--http=off"]
+            command += ["--memory=256MiB", "--journal=64MiB", "--shards=1"]
             if node == 1:
                 cluster_id = urlsafe_b64encode(b"i" + uuid.uuid4().bytes[1:]).decode().rstrip("=")
                 kafka_tool(lab, "kafka.tools.StorageTool", "format", "--standalone", "-t", cluster_id, "-c", properties)
             else:
                 command += [f"--cluster-listen=127.0.0.1:{free_port()}"]
             check = subprocess.run([*command, "--check-config"], capture_output=True, text=True, timeout=TIMEOUT_S)
-            require(check.returncode == 0, f"--check-config has refused {properties.name}: {check.stderr}")
+            assert check.returncode == 0, f"--check-config has refused {properties.name}: {check.stderr}"
             command += ["--mirror-dir", self.mirror_dir, "--scram-users", users, f"--remote-store=file://{store}"]
             self.start(node, Broker(command, lab.work / f"{name}-{node}.log"))
         log_in(self)
@@ -167,16 +177,16 @@ class Applications:
 
     def __init__(self, cluster):
         self.lab = cluster.lab
-        self.counter = Counter(cluster, "orders")
+        self.writer = MovingProducer(cluster, "orders")
         cluster.create("prices", 2)
         self.prices = []
-        self.consumed = [0] * len(self.counter.counts)
+        self.consumed = [0] * self.writer.partitions
         self.configs = {}
         self.lost_configs = []
 
     def produce(self, cluster):
-        self.counter.move(cluster)
-        self.counter.write(100)
+        self.writer.move(cluster)
+        self.writer.write_each(100)
         new = [(number % 2, f"key-{number}".encode()) for number in range(len(self.prices), len(self.prices) + 20)]
         records = [{"partition": partition, "key": key, "value": key} for partition, key in new]
         write_with(Producer(cluster.settings(enable_idempotence=True)), "prices", records)
@@ -191,8 +201,9 @@ class Applications:
 
             def has_read_all():
                 for it in consumer.consume(goal - sum(self.consumed), 0.5):
-                    require(not it.error(), f"cannot read orders on {cluster.name}: {it.error()}")
-                    same(f"the next record of orders-{it.partition()}", int(it.value()), self.consumed[it.partition()])
+                    assert not it.error(), f"cannot read orders on {cluster.name}: {it.error()}"
+                    rank = self.writer.rank(it.partition(), int(it.value()))
+                    assert rank == self.consumed[it.partition()], f"the next record of orders-{it.partition()}"
                     self.consumed[it.partition()] += 1
                 return sum(self.consumed) == goal
 
@@ -206,17 +217,17 @@ class Applications:
 
     def check(self, stage, cluster, is_fenced=False):
         """Checks the records, the group's offsets and the configs. The case continues after a wrong config."""
-        self.counter.check(cluster)
+        self.writer.verify_on(cluster)
         prices = [(it.partition, it.value) for it in read(cluster, "prices")]
         same_records(f"prices on {cluster.name}", prices, sorted(self.prices, key=lambda it: it[0]))
-        same(f"the offsets of {GROUP} on {cluster.name}", committed(cluster, GROUP, "orders"), self.offsets)
+        assert committed(cluster, GROUP, "orders") == self.offsets, f"the offsets of {GROUP} on {cluster.name}"
         wrong = []
         for topic in TOPICS:
             found = topic_configs(cluster, topic)
             for name, value in (self.configs[topic] | {"read.only": str(is_fenced).lower()}).items():
                 if name not in found:
                     # Corelog does not have all of Kafka's configs.
-                    require(name not in COPIED_CONFIGS[topic], f"{topic} on {cluster.name} has no config {name}")
+                    assert name not in COPIED_CONFIGS[topic], f"{topic} on {cluster.name} has no config {name}"
                 elif found[name].value != value:
                     wrong.append(f"{topic} has {name}={found[name].value}, expected {value}")
         self.lost_configs += [f"{stage}: {it}" for it in wrong]
@@ -276,9 +287,11 @@ def migrate(lab, kafka, applications):
     applications.consume(east, 300)
     # 7. Stop the producers, and fence the source.
     for flags in ["", "--hanging"]:
-        same(f"the result of `txn list {flags}`", json.loads(kafka.run(f"txn list {flags} --json"))["transactions"], [])
+        assert json.loads(kafka.run(f"txn list {flags} --json"))["transactions"] == [], (
+            f"the result of `txn list {flags}`"
+        )
     kafka_acls(kafka, "--add --deny-principal User:* --operation Write --topic *")
-    wait("a write that the fence rejects", lambda: not applications.counter.try_write(1))
+    wait("a write that the fence rejects", lambda: not applications.writer.try_write(1))
     # 8. Promote the mirror.
     mirror.run("promote", "--yes")
     applications.check("the promotion", east)
@@ -287,7 +300,7 @@ def migrate(lab, kafka, applications):
     applications.consume(east)
     # 10. Delete the mirror.
     mirror.run("status")
-    same("the stranded offsets on Kafka", mirror.status()["stranded_offsets"], 0)
+    assert mirror.status()["stranded_offsets"] == 0, "the stranded offsets on Kafka"
     mirror.run("delete", "--yes")
     east.run("acl delete --user mirror --yes")
     (east.mirror_dir / "old.properties").unlink()
@@ -315,12 +328,13 @@ def set_up_standby(lab, east, kafka, applications):
 
 def fail_over(east, west, mirror, applications):
     """Loses `east` while it has records that `west` has not copied, and saves these records when `east` returns."""
-    counter = applications.counter
-    copied = list(counter.counts)
+    writer = applications.writer
+    copied = writer.sent
     west.kill_all()
-    counter.write(10)
+    writer.write_each(10)
     east.kill_all()
-    counter.counts = list(copied)
+    stranded = set(range(copied, writer.sent))
+    writer.strand(stranded)
     west.start_all()
     # Failover.
     mirror.run("failover", "--yes")
@@ -328,15 +342,15 @@ def fail_over(east, west, mirror, applications):
     # Stranded records, steps 1 and 2.
     east.start_all()
     east.fence(*TOPICS)
-    wait("the stranded offsets", lambda: mirror.status()["stranded_offsets"] == 10 * len(copied))
+    wait("the stranded offsets", lambda: mirror.status()["stranded_offsets"] == len(stranded))
     table = mirror.run("status", "--partitions", (0, UNHEALTHY))
-    require("SOURCE END" in table and "CUT" in table, f"expected the columns SOURCE END and CUT in: {table}")
+    assert "SOURCE END" in table and "CUT" in table, f"expected the columns SOURCE END and CUT in: {table}"
     # Steps 3 and 4. The applications have not written to `west` yet, so the numbers of each partition stay in order.
     for partition, status in enumerate(mirror.partitions("orders")):
         saved = east.run(f"topic consume orders --partition {partition} --from {status['cut']} --json")
-        same(f"the number of stranded records in orders-{partition}", len(saved.splitlines()), 10)
+        assert len(saved.splitlines()) == 10, f"the number of stranded records in orders-{partition}"
         west.run("topic produce orders --format json", input=saved)
-        counter.counts[partition] += 10
+    writer.absent -= stranded
     applications.produce(west)
     applications.consume(west)
     applications.check("the stranded records", west)
@@ -347,12 +361,12 @@ def fail_back(east, west, old_mirror, applications):
     old_mirror.run("delete", "--yes")
     mirror = Mirror(west, east, SELECTION)
     report = json.loads(mirror.run("attach", "--yes --json", [UNHEALTHY]))
-    same("the attached topics", [it["topic"] for it in report["topics"]], ["prices"])
-    same("the topics that `attach` has refused", [it["topic"] for it in report["refused"]], ["orders"])
+    assert [it["topic"] for it in report["topics"]] == ["prices"], "the attached topics"
+    assert [it["topic"] for it in report["refused"]] == ["orders"], "the topics that `attach` has refused"
     mirror.run("resync", "--topics orders --yes")
     mirror.sync()
     mirror.verify(TOPICS)
-    same("the topics that are not copied", mirror.status()["ignored_topics"], 0)
+    assert mirror.status()["ignored_topics"] == 0, "the topics that are not copied"
     applications.check("attach and resync", east)
     # Planned switch, steps 1 to 4.
     applications.produce(west)
@@ -362,15 +376,15 @@ def fail_back(east, west, old_mirror, applications):
     applications.check("the switch back", east)
     applications.check("the switch back", west, is_fenced=True)
     applications.produce(east)
-    applications.consume(east, sum(applications.counter.counts) - sum(applications.consumed))
-    applications.counter.check(east)
+    applications.consume(east, sum(applications.writer.counts) - sum(applications.consumed))
+    applications.writer.verify_on(east)
 
 
-def procedures(lab):
+def test_procedures(lab):
     kafka, applications = start_kafka(lab)
     east = migrate(lab, kafka, applications)
     west, mirror = set_up_standby(lab, east, kafka, applications)
     fail_over(east, west, mirror, applications)
     fail_back(east, west, mirror, applications)
     lab.say(f"the group has read each of {sum(applications.consumed)} records once")
-    same("the wrong configs", applications.lost_configs, [])
+    assert applications.lost_configs == [], "the wrong configs"

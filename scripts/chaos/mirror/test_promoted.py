@@ -1,4 +1,4 @@
-"""The case `promoted` of mirror.sh: six clients read partitions that have a reset marker.
+"""Six clients read exactly the produced records of promoted partitions, and wait quietly at a reset marker.
 
 A reader is a consumer of partition 0 of one topic. Its name is CLIENT.TOPIC.START.ISOLATION, and is also its client id.
 Each client has a program with the arguments BOOTSTRAP NAME..., which runs these readers and prints these lines:
@@ -17,11 +17,20 @@ import struct
 import sys
 import time
 
+import pytest
+import tools
 import wire
-from brokers import eventually
-from clients import HERE, commit, go_command, high_watermark, installed, java_command, send
-from clusters import TIMEOUT_S, Corelog, Mirror, Proxy, require, same
+from brokers import TIMEOUT_S, eventually
+from chaos.mirror.clients import HERE, commit, high_watermark, java_command, send
+from chaos.mirror.clusters import (
+    Corelog,
+    Mirror,
+    Proxy,
+    lab_fixture,  # noqa: F401
+)
 from confluent_kafka import Producer
+
+pytestmark = pytest.mark.nightly
 
 KAFKA_PYTHON = "2.0.2"
 KAFKAJS = "2.2.4"
@@ -68,15 +77,16 @@ class FetchCounter(Proxy):
 def client_programs(lab):
     """Returns the command and the additional environment of each client."""
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
-    modules = installed(f"kafka-python-{KAFKA_PYTHON}", [*pip, f"kafka-python=={KAFKA_PYTHON}", "six", "--target"])
-    npm = ["npm", "install", "--silent", "--no-audit", "--no-fund"]
-    packages = installed(f"kafkajs-{KAFKAJS}", [*npm, f"kafkajs@{KAFKAJS}", "--prefix"])
+    packages = [f"kafka-python=={KAFKA_PYTHON}", "six"]
+    modules = tools.cached("kafka-python", packages, lambda folder: tools.run(*pip, *packages, "--target", folder))
+    node_modules = tools.node_modules(f"kafkajs@{KAFKAJS}")
+    go = [tools.go_program(HERE / "readers")]
     python = [sys.executable, "-u", HERE / "readers/readers.py"]
     return {
-        "kafka-go": (go_command(HERE / "readers"), {}),
+        "kafka-go": (go, {}),
         "kafka-python": (python, {"PYTHONPATH": str(modules)}),
-        "sarama": (go_command(HERE / "readers"), {}),
-        "kafkajs": (["node", HERE / "readers/kafkajs.js"], {"NODE_PATH": str(packages / "node_modules")}),
+        "sarama": (go, {}),
+        "kafkajs": (["node", HERE / "readers/kafkajs.js"], {"NODE_PATH": str(node_modules)}),
         "librdkafka": (python, {}),
         "java": (java_command(lab, HERE / "Readers.java", "-Xmx256m"), {}),
     }
@@ -93,7 +103,7 @@ class Topics:
         first = len(self.written[topic])
         records = [{"value": json.dumps({"number": first + it}), "partition": 0} for it in range(count)]
         for message, error in send(producer, topic, records):
-            require(not error, f"cannot write to {topic}: {error}")
+            assert not error, f"cannot write to {topic}: {error}"
             self.written[topic].append(Written(message.offset(), message.value(), is_aborted))
 
     def promote(self, source, target):
@@ -237,11 +247,11 @@ def stored_marker(lab, topic):
             if int.from_bytes(rest[PRODUCER_ID_AT : PRODUCER_ID_AT + 8]) == RESET_PRODUCER_ID:
                 markers.append(int.from_bytes(rest[:8]))
             rest = rest[12 + length :]
-    same(f"the number of stored reset markers in {topic}", len(markers), 1)
+    assert len(markers) == 1, f"the number of stored reset markers in {topic}"
     return markers[0]
 
 
-def promoted(lab):
+def test_promoted(lab):
     client_programs(lab)
     proxy = FetchCounter(lab)
     source = Corelog(lab, 1, "source")
@@ -252,5 +262,5 @@ def promoted(lab):
     target.stop(1)
     target.run(f"log verify {lab.work / 'target-1'}", through=[])
     markers = {topic: stored_marker(lab, topic) for topic in topics.markers}
-    same("the offsets of the stored reset markers", markers, topics.markers)
-    same("the clients that have failed", failed, [])
+    assert markers == topics.markers, "the offsets of the stored reset markers"
+    assert failed == [], "the clients that have failed"

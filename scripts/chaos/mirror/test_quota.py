@@ -1,12 +1,21 @@
-"""The case `quota` of mirror.sh."""
+"""A backlog and live records share a quota of Kafka. A quota too small for one batch is a problem in the status."""
 
 import json
 import time
 
+import pytest
 from brokers import UNHEALTHY
-from clients import high_watermark, repeating, write, write_with
-from clusters import Corelog, Kafka, Mirror, require, same, wait
+from chaos.mirror.clients import high_watermark, repeating, write, write_with
+from chaos.mirror.clusters import (
+    Corelog,
+    Kafka,
+    Mirror,
+    lab_fixture,  # noqa: F401
+    wait,
+)
 from confluent_kafka import Producer
+
+pytestmark = [pytest.mark.nightly, pytest.mark.measuring]
 
 QUOTA = 500_000
 VALUE = b"x" * 1000
@@ -17,7 +26,7 @@ WINDOW_S = 11
 MEASURED_WINDOWS = 6
 
 
-def quota(lab):
+def test_quota(lab):
     source = Kafka(lab)
     # With this memory, one fetch can exceed the quota of a whole window.
     target = Corelog(lab, 1, memory="2GiB")
@@ -50,15 +59,15 @@ def quota(lab):
         status = target.attempt("mirror status")
         lab.say(f"backlog {backlog_rate / 1000:.0f} kB/s, live {live_rate / 1000:.0f} kB/s, status {status.returncode}")
         free = QUOTA - LIVE_RECORDS_PER_S * len(VALUE)
-        require(backlog_rate > 0.75 * free, f"the backlog gets too little of the {free} bytes per second that are free")
-        require(live_rate > 0.5 * LIVE_RECORDS_PER_S * len(VALUE), "the backlog displaces the live records")
-        same(f"the exit status of {status.stdout}", status.returncode, 0)
+        assert backlog_rate > 0.75 * free, f"the backlog gets too little of the {free} bytes per second that are free"
+        assert live_rate > 0.5 * LIVE_RECORDS_PER_S * len(VALUE), "the backlog displaces the live records"
+        assert status.returncode == 0, f"the exit status of {status.stdout}"
 
     # Kafka never returns a batch that exceeds the quota of a whole window.
     source.run("quota set --user mirror --consume 5000")
     source.run("quota set --default-client-id --consume 5000")
     refused = source.attempt("topic consume backlog")
-    require(refused.returncode == 1 and "quota" in refused.stderr, f"consume has not named the quota: {refused.stderr}")
+    assert refused.returncode == 1 and "quota" in refused.stderr, f"consume has not named the quota: {refused.stderr}"
     lab.say(refused.stderr.strip())
     wait("a problem in the status", lambda: "quota" in json.dumps(mirror.status()["problems"]))
     lab.say(mirror.run("status", statuses=(UNHEALTHY,)).splitlines()[-1])
@@ -70,4 +79,4 @@ def quota(lab):
 
     source.run(f"quota set --default-client-id --consume {QUOTA}")
     count = 2 * WINDOW_S * QUOTA // len(VALUE)
-    same("the consumed records", len(source.run(f"topic consume backlog --max-records {count}").splitlines()), count)
+    assert len(source.run(f"topic consume backlog --max-records {count}").splitlines()) == count, "the consumed records"

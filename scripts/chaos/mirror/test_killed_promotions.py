@@ -1,14 +1,19 @@
-"""The case `killed-promotions` of mirror.sh: every promotion must end, although a node of the target is killed."""
+"""Every promotion into three nodes must end, although a random node is killed at a random moment of it."""
 
-import os
 import random
 import time
 
-from brokers import wait_until
-from clients import Counter, commit, committed
-from clusters import TIMEOUT_S, Corelog, Mirror, same
+import pytest
+from brokers import TIMEOUT_S, wait_until
+from chaos.mirror.clients import MovingProducer, commit, committed
+from chaos.mirror.clusters import (
+    Corelog,
+    Mirror,
+    lab_fixture,  # noqa: F401
+)
 
-PROMOTIONS = int(os.environ.get("PROMOTIONS", 30))
+pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
+
 # The usual time until a promotion seals its partitions. Sealing takes less than a second, so a kill must aim at it.
 WAIT_S = 13
 PARTITIONS = 6
@@ -38,7 +43,7 @@ def save_state(lab, mirror):
             (lab.work / f"node-{node}-{name}").write_text(result.stdout + result.stderr)
 
 
-def promote_with_kill(lab, mirror, counter, choices):
+def promote_with_kill(lab, mirror, writer, choices):
     """Returns False if the kill came only after all partitions had become writable."""
     target = mirror.target
     node = choices.choice(list(target.nodes))
@@ -52,42 +57,40 @@ def promote_with_kill(lab, mirror, counter, choices):
     if not stays_down:
         target.start(node)
     mirror.await_writable()
-    counter.move(target)
-    counter.write()
+    writer.move(target)
+    writer.write_each()
     if stays_down:
         target.start(node)
     target.await_ready(node)
     return states != {"writable": PARTITIONS}
 
 
-def killed_promotions(lab):
-    seed = int(os.environ.get("SEED", random.randrange(1 << 32)))
-    lab.say(f"SEED={seed}")
+def test_killed_promotions(lab, seed, count):
     choices = random.Random(seed)
     source = Corelog(lab, 1, "source")
     target = Corelog(lab, 3, "target")
-    counters = []
+    writers = []
     interrupted = 0
-    while interrupted < PROMOTIONS:
+    while interrupted < (count or 30):
         # The mirror, its topic and its group have the same name.
-        name = f"promotion-{len(counters) + 1}"
-        counter = Counter(source, name, PARTITIONS)
-        counter.write(100)
+        name = f"promotion-{len(writers) + 1}"
+        writer = MovingProducer(source, name, PARTITIONS)
+        writer.write_each(100)
         mirror = Mirror(source, target, f"--topics {name} --groups {name}", name)
         try:
             mirror.sync()
-            counter.write(100)
+            writer.write_each(100)
             commit(source, name, name, 150)
             source.fence(name)
-            interrupted += promote_with_kill(lab, mirror, counter, choices)
-            counter.check(target)
-            same(f"the offsets of {name}", committed(target, name, name), {0: 150})
+            interrupted += promote_with_kill(lab, mirror, writer, choices)
+            writer.verify_on(target)
+            assert committed(target, name, name) == {0: 150}, f"the offsets of {name}"
         except Exception:
             save_state(lab, mirror)
             raise
         mirror.run("delete", "--yes")
-        counters.append(counter)
-    for counter in counters:
-        counter.check(target)
-    records = sum(sum(it.counts) for it in counters)
-    lab.say(f"{len(counters)} promotions have ended, {interrupted} despite a kill, and have kept all {records} records")
+        writers.append(writer)
+    for writer in writers:
+        writer.verify_on(target)
+    records = sum(sum(it.counts) for it in writers)
+    lab.say(f"{len(writers)} promotions have ended, {interrupted} despite a kill, and have kept all {records} records")

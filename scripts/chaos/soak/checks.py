@@ -4,9 +4,9 @@ import math
 import statistics
 from typing import NamedTuple
 
-from cluster import MEMORY_MIB
-from load import FEATURES
-from network import MIRROR, NODES
+from chaos.soak.cluster import MEMORY_MIB
+from chaos.soak.load import FEATURES
+from chaos.soak.network import MIRROR, NODES
 from slow_nodes import DETECTION_S
 
 # The time between two samples.

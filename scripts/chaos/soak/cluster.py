@@ -8,8 +8,8 @@ import subprocess
 import urllib.request
 
 from brokers import TIMEOUT_S, Broker, Cluster, Failure, controller_list, wait_until
+from chaos.soak.network import CLUSTER_PORT, HTTP_PORT, MIRROR, NODES, bootstrap, http_url
 from namespaces import CLIENTS, WITH_PARENT, Network, address
-from network import CLUSTER_PORT, HTTP_PORT, MIRROR, NODES, bootstrap, http_url
 from slow_disk import SlowDisk
 from slow_nodes import slow_nodes
 

@@ -9,13 +9,15 @@ remaining records, and exits with status 0. It exits at once on a violation. The
     failed TEXT                 the reason for its exit
 """
 
-import os
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
+import tools
 from brokers import Failure, wait_until
-from cluster import MIRROR_NAME
-from network import MIRROR, bootstrap
+from chaos.soak.cluster import MIRROR_NAME, SoakCluster
+from chaos.soak.network import MIRROR, bootstrap
+from chaos.soak.options import Options
 
 JAVA = ["java", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-Xmx256m", "-XX:+ExitOnOutOfMemoryError"]
 JAVA += [
@@ -52,7 +54,20 @@ FEATURES = {
 }
 
 
-def topics(retention_s):
+def java_class_path() -> str:
+    """Returns the value of CLASSPATH for the command JAVA."""
+    here = Path(__file__).resolve().parent
+    word_count = here.parent / "kill-streams/WordCount.java"
+    libraries = tools.jars(word_count.with_name("pom.xml"))
+    return tools.java_class_path(libraries, word_count, *sorted(here.glob("java/*.java")))
+
+
+def history_checker() -> str:
+    """Returns the value of CHECKER for the client `transactions`."""
+    return tools.binary("CHECKER", "check-history", "-p", "corelog-checker", "--bin", "check-history")
+
+
+def topics(retention_s: float) -> dict[str, tuple[int, str]]:
     """Returns the partition count and the configs of each permanent topic."""
     compacted = "cleanup.policy=compact min.cleanable.dirty.ratio=0.1 delete.retention.ms=300000"
     expiring = f"segment.bytes=1048576 retention.ms={retention_s * 1000:.0f}"
@@ -69,7 +84,7 @@ def topics(retention_s):
     }
 
 
-def prepare(cluster, retention_s):
+def prepare(cluster: SoakCluster, retention_s: float) -> None:
     for name, (partitions, configs) in topics(retention_s).items():
         cluster.run(f"topic create {name} -p {partitions}" + "".join(f" --config {it}" for it in configs.split()))
         cluster.run(f"acl set --user CN=app --operation read,write,describe-configs --topic {name}")
@@ -77,6 +92,8 @@ def prepare(cluster, retention_s):
         "app --operation all --prefixed --topic ledger- --topic soak- --topic word-count-",
         "app --operation read,describe-configs,alter-configs --prefixed --group soak- --group word-count",
         "app --operation write --prefixed --transactional-id soak- --transactional-id word-count",
+        # The consumers of CheckedProducer look for the coordinator of this group.
+        "app --operation describe --group unused",
         "mirror --operation read,describe-configs --topic *",
         "mirror --operation describe --cluster --group *",
         "monitor --operation describe,describe-configs --cluster --topic events --topic bulk",
@@ -89,14 +106,13 @@ def prepare(cluster, retention_s):
 
 
 class Load:
-    def __init__(self, cluster, options):
+    def __init__(self, cluster: SoakCluster, options: Options) -> None:
         self.cluster = cluster
         prepare(cluster, options.retention_s)
         (cluster.work / "app.properties").write_text(cluster.properties("app"))
         (cluster.work / "streams.properties").write_text(cluster.properties("app") + "\n".join(STREAMS_SETTINGS))
         variables = {"LOAD": str(options.load), "SEED": str(options.seed), "BROKER": str(cluster.binary)}
-        variables["PYTHONPATH"] = f"{Path(__file__).resolve().parent}:{os.environ['PYTHONPATH']}"
-        commands = {name: [sys.executable, "-m", f"clients.{name}"] for name in PYTHON_CLIENTS}
+        commands = {name: [sys.executable, "-m", f"chaos.soak.clients.{name}"] for name in PYTHON_CLIENTS}
         commands["java-clients"] = [*JAVA, "Clients"]
         self.clients = [cluster.start_process(name, command, **variables) for name, command in commands.items()]
         self.read_bytes = dict.fromkeys(self.clients, 0)
@@ -106,7 +122,7 @@ class Load:
         streams = [*JAVA, f"-Djava.io.tmpdir={temporary}", "-Dapplication.config=streams.properties", "WordCount"]
         self.streams = cluster.start_process("streams", [*streams, "run", bootstrap(), cluster.data("streams")])
 
-    def reports(self):
+    def reports(self) -> Iterator[list[str]]:
         """Yields the words of each complete line that the clients have printed since the last call."""
         for client in self.clients:
             with client.log.open("rb") as log:
@@ -115,7 +131,7 @@ class Load:
                     self.read_bytes[client] += len(line)
                     yield line.decode(errors="replace").split()
 
-    def finish(self):
+    def finish(self) -> None:
         self.cluster.check_running()
         for client in self.clients:
             client.should_run = False

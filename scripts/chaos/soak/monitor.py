@@ -10,8 +10,8 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from brokers import Failure, size_mib
-from checks import INTERVAL_S, MAX_DISK_GB, MAX_STALL_S
-from network import NODES
+from chaos.soak.checks import INTERVAL_S, MAX_DISK_GB, MAX_STALL_S
+from chaos.soak.network import NODES
 
 # A sample is calm if its interval began at least this long after the recovery from the last fault.
 SETTLE_S = 15

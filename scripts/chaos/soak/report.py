@@ -7,13 +7,13 @@ import os
 import platform
 import time
 
-import checks
 import matplotlib
-from checks import FAULT_KINDS, MAX_STALL_S
-from cluster import MEMORY_MIB
+from chaos.soak import checks
+from chaos.soak.checks import FAULT_KINDS, MAX_STALL_S
+from chaos.soak.cluster import MEMORY_MIB
+from chaos.soak.monitor import SETTLE_S
+from chaos.soak.network import MIRROR, NODES
 from matplotlib.figure import Figure
-from monitor import SETTLE_S
-from network import MIRROR, NODES
 
 # The Okabe-Ito palette, which colour-blind readers can distinguish.
 COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00")
@@ -114,16 +114,13 @@ def write(out, results, verdicts):
     drawn = plots(options.long_lived) if results.samples else {}
     images = "\n\n".join(f"![{name} over time]({name}.svg)" for name in drawn)
     rows = "\n".join(f"| {it.name} | {it.result} | {cell(it.details)} |" for it in verdicts)
-    script = "scripts/chaos/soak.sh"
-    selected = " ".join(options.faults)
-    command = f'FAULTS="{selected}" {script}' if selected else f"{script} {options.seconds / 3600:g}"
     (out / "README.md").write_text(f"""\
 # Soak of {time.strftime("%F")}
 
 **{checks.tally(verdicts)}**, in {results.seconds / 60:.0f} minutes with {len(results.faults)} faults.
 
 ```sh
-SEED={options.seed} LOAD={options.load:g} GAP_SECONDS={options.gap_s:g} {command}
+{options.command}
 ```
 
 - Build: {results.build}.

@@ -7,9 +7,9 @@ import struct
 import time
 
 import wire
+from chaos.soak.network import KAFKA_PORT, NODES
 from confluent_kafka import KafkaError, Producer
 from namespaces import address
-from network import KAFKA_PORT, NODES
 
 from .common import counters, is_stopping, rejection, run, settings, spawn
 

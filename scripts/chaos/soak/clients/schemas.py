@@ -3,16 +3,19 @@
 import itertools
 import json
 import time
+from collections.abc import Callable, Iterable
+from typing import Any
 
 import httpx2
+from chaos.soak.network import NODES, http_url
 from confluent_kafka import KafkaError, Producer
 from confluent_kafka.schema_registry import Schema, SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroDeserializer, AvroSerializer
 from confluent_kafka.schema_registry.error import SchemaRegistryError
 from confluent_kafka.serialization import MessageField, SerializationContext
-from network import NODES, http_url
 
-from .common import Sequence, counters, is_stopping, rejection, require, run, say, settings, spawn
+from .common import counters, is_stopping, rejection, run, say, settings, spawn
+from .sequences import Cursor, Sequence
 
 TOPIC = "orders"
 SUBJECT = f"{TOPIC}-value"
@@ -20,18 +23,18 @@ CONTEXT = SerializationContext(TOPIC, MessageField.VALUE)
 NAMING = {"subject.name.strategy.type": "TOPIC"}
 
 
-def schema_of(version):
+def schema_of(version: int) -> Schema:
     fields = [{"name": "payload", "type": "bytes"}, {"name": f"field{version}", "type": "int", "default": 0}]
     return Schema(json.dumps({"type": "record", "name": "Order", "fields": fields}), "AVRO")
 
 
-def new_registry(nodes=NODES):
+def new_registry(nodes: Iterable[int] = NODES) -> SchemaRegistryClient:
     urls = ",".join(f"{http_url(node)}/registry" for node in nodes)
     login = {name: value for name, value in settings().items() if name.startswith("ssl.")}
     return SchemaRegistryClient(login | {"url": urls, "timeout": 15, "max.retries": 0})
 
 
-def retry(request, *arguments):
+def retry(request: Callable[..., Any], *arguments: object) -> Any:
     """Repeats a request while the registry is unreachable or unavailable."""
     while True:
         try:
@@ -43,31 +46,31 @@ def retry(request, *arguments):
             time.sleep(1)
 
 
-def verify_versions(ids, versions):
-    require(len(set(ids)) == len(ids), f"the registry has assigned the id {ids[-1]} twice")
-    require(versions == list(range(1, len(ids) + 1)), f"found the versions {versions}, expected 1 to {len(ids)}")
+def verify_versions(ids: list[int], versions: list[int]) -> None:
+    assert len(set(ids)) == len(ids), f"the registry has assigned the id {ids[-1]} twice"
+    assert versions == list(range(1, len(ids) + 1)), f"found the versions {versions}, expected 1 to {len(ids)}"
 
 
 class Orders(Sequence):
-    def __init__(self):
-        super().__init__(TOPIC, 3, 100)
+    def __init__(self) -> None:
+        super().__init__(TOPIC, 3, 100, "snappy")
         self.registry = new_registry()
         self.deserializer = AvroDeserializer(new_registry(NODES[::-1]), conf=NAMING)
-        self.ids = []
+        self.ids: list[int] = []
         self.add_version()
 
-    def encode(self, partition, number):
-        return retry(self.serializer, {"payload": super().encode(partition, number)}, CONTEXT)
+    def encode(self, value: bytes) -> bytes:
+        return retry(self.serializer, {"payload": value}, CONTEXT)
 
-    def decode(self, value):
+    def decode(self, value: bytes) -> bytes:
         return retry(self.deserializer, value, CONTEXT)["payload"]
 
-    def add_version(self):
+    def add_version(self) -> None:
         schema = schema_of(len(self.ids) + 1)
         self.ids.append(retry(self.registry.register_schema, SUBJECT, schema))
         self.serializer = AvroSerializer(self.registry, schema, conf=NAMING)
 
-    def evolve(self):
+    def evolve(self) -> None:
         """Adds versions, each of which must be visible on any node at once. Finally verifies the id of each."""
         nodes = itertools.cycle(NODES)
         while not is_stopping():
@@ -79,10 +82,10 @@ class Orders(Sequence):
         with new_registry() as registry:
             for version, schema_id in enumerate(self.ids, 1):
                 text = retry(registry.get_schema, schema_id).schema_str
-                require(f'"field{version}"' in text, f"the id {schema_id} of version {version} now names {text}")
+                assert f'"field{version}"' in text, f"the id {schema_id} of version {version} now names {text}"
 
 
-def write_invalid():
+def write_invalid() -> None:
     producer = Producer(settings() | {"message.timeout.ms": 10_000})
     while not is_stopping():
         counters("schema-validation")[0] += rejection(producer, TOPIC) == KafkaError.INVALID_RECORD
@@ -93,7 +96,7 @@ if __name__ == "__main__":
     orders = Orders()
     run(
         spawn(orders.evolve),
-        spawn(orders.write, 2, "snappy"),
-        spawn(orders.read, counters("schema-records", 3)),
+        spawn(orders.write_until_stop, 2),
+        spawn(Cursor(orders, counters("schema-records", 3)).read_all),
         spawn(write_invalid),
     )

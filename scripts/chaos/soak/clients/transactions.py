@@ -12,13 +12,16 @@ import random
 import subprocess
 import threading
 import time
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
 
-from confluent_kafka import KafkaError, KafkaException, Producer
-from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka import KafkaError, KafkaException, Message, Producer
+from confluent_kafka.admin import AdminClient
+from confluent_kafka.cimpl import NewTopic
 
 from . import common
-from .common import LOAD, SEED, counters, is_stopping, poll, require, run, say, settings, spawn, value_of
+from .common import LOAD, SEED, counters, is_stopping, poll, run, say, settings, spawn, value_of
 
 PARTITIONS = range(3)
 WRITERS = range(2)
@@ -28,22 +31,24 @@ VALUE_BYTES = 100
 TOPIC = 1
 # The last record of each partition. A read_committed consumer receives it only once all transactions have ended.
 END = b"end"
+# The offset and the number of each record of a partition.
+Records = list[tuple[int, int]]
 
 
-def check_history(history):
+def check_history(history: str) -> None:
     result = subprocess.run([os.environ["CHECKER"]], input=history, text=True, capture_output=True)
-    require(result.returncode == 0, f"check-history: {result.stdout[-1000:]}{result.stderr}")
+    assert result.returncode == 0, f"check-history: {result.stdout[-1000:]}{result.stderr}"
 
 
-def verify_reads(live, committed):
-    """Compares two read_committed results [(offset, number)] of a partition, and checks the order of each writer."""
-    require(live == committed, f"two read_committed consumers differ: {sorted(set(live) ^ set(committed))[:5]}")
+def verify_reads(live: Records, committed: Records) -> None:
+    """Compares two read_committed results of a partition, and checks the order of each writer."""
+    assert live == committed, f"two read_committed consumers differ: {sorted(set(live) ^ set(committed))[:5]}"
     for writer in WRITERS:
         numbers = [number for _, number in committed if number % len(WRITERS) == writer]
-        require(numbers == sorted(set(numbers)), f"the records of writer {writer} are repeated or reordered")
+        assert numbers == sorted(set(numbers)), f"the records of writer {writer} are repeated or reordered"
 
 
-def retry(request):
+def retry(request: Callable[[float], None]) -> None:
     while True:
         try:
             return request(10)
@@ -53,19 +58,24 @@ def retry(request):
             time.sleep(0.2)
 
 
+def raise_error(error: KafkaError | None, _message: Message) -> None:
+    if error:
+        raise KafkaException(error)
+
+
 class Round:
-    def __init__(self, number):
+    def __init__(self, number: int) -> None:
         self.number = number
         self.topic = f"ledger-{number % 10}"
         self.events = [f"topic {TOPIC}\n"]
         self.transactions = itertools.count(1)
         self.lock = threading.Lock()
 
-    def log(self, *words):
+    def log(self, *words: object) -> None:
         """Adds an event, before its request is sent or after its response has arrived."""
         self.events.append(" ".join(map(str, words)) + "\n")
 
-    def new_producer(self, writer):
+    def new_producer(self, writer: int) -> Producer:
         """Returns a producer that has fenced the writer's previous one and ended its transaction."""
         self.log("producer", writer)
         producer = Producer(settings() | {"transactional.id": f"soak-{writer}", "transaction.timeout.ms": 600_000})
@@ -75,7 +85,7 @@ class Round:
             producer.list_topics(self.topic, timeout=2)
         return producer
 
-    def write(self, writer):
+    def write(self, writer: int) -> None:
         rng = random.Random(f"{SEED} {self.number} {writer}")
         numbers = itertools.count(writer, len(WRITERS))
         end = time.monotonic() + ROUND_S
@@ -85,12 +95,12 @@ class Round:
                 producer = self.new_producer(writer)
             time.sleep(rng.uniform(0, 1) / LOAD)
 
-    def placed(self, number, error, message):
+    def placed(self, number: int, error: KafkaError | None, message: Message) -> None:
         # A record has no offset if librdkafka has inferred its success from that of a later record.
         if not error and message.offset() is not None:
             self.log("placed", number, message.offset())
 
-    def transact(self, producer, writer, rng, numbers):
+    def transact(self, producer: Producer, writer: int, rng: random.Random, numbers: Iterator[int]) -> bool:
         """Runs one transaction. Returns False if it may still be open. A fatal error is a violation."""
         with self.lock:
             transaction = next(self.transactions)
@@ -118,32 +128,35 @@ class Round:
         counters("transactions", len(WRITERS))[writer] += 1
         return True
 
-    def read(self, isolation):
-        """Reads and logs the whole topic. Returns {partition: [(offset, number)]}."""
-        found = {partition: [] for partition in PARTITIONS}
+    def read(self, isolation: str) -> dict[int, Records]:
+        """Reads and logs the whole topic. Returns the records of each partition."""
+        found: dict[int, Records] = {partition: [] for partition in PARTITIONS}
         unfinished = set(PARTITIONS)
         with common.new_consumer(self.topic, dict.fromkeys(PARTITIONS, 0), isolation=isolation) as consumer:
             while unfinished:
                 for it in poll(consumer):
-                    if it.value() == END:
-                        unfinished.remove(it.partition())
+                    partition = it.partition() or 0
+                    offset = it.offset() or 0
+                    value = it.value() or b""
+                    if value == END:
+                        unfinished.remove(partition)
                         continue
-                    number = int(it.value().split()[1])
-                    if it.value() != value_of(it.partition(), number, VALUE_BYTES):
-                        self.log("garbage", TOPIC, it.partition(), it.offset())
+                    number = int(value.split()[1])
+                    if value != value_of(partition, number, VALUE_BYTES):
+                        self.log("garbage", TOPIC, partition, offset)
                     event = "shown" if isolation == "read_committed" else "all"
-                    self.log(event, TOPIC, it.partition(), it.offset(), number)
-                    found[it.partition()].append((it.offset(), number))
+                    self.log(event, TOPIC, partition, offset, number)
+                    found[partition].append((offset, number))
         return found
 
-    def run(self):
-        live = {}
+    def run(self) -> None:
+        live: dict[int, Records] = {}
         reader = spawn(lambda: live.update(self.read("read_committed")))
         for writer in [spawn(self.write, it) for it in WRITERS]:
             writer.join()
         producer = common.new_producer()
         for it in PARTITIONS:
-            producer.produce(self.topic, END, partition=it, on_delivery=lambda error, _: require(not error, error))
+            producer.produce(self.topic, END, partition=it, on_delivery=raise_error)
         producer.flush()
         reader.join()
 
@@ -160,7 +173,7 @@ class Round:
             verify_reads(live[it], committed[it])
 
 
-def change_topic(request, topic, already_done):
+def change_topic(request: Callable[..., Any], topic: str | NewTopic, already_done: int) -> None:
     """Repeats an admin request until it succeeds, possibly in an attempt whose response was lost."""
     while True:
         (future,) = request([topic], request_timeout=10, operation_timeout=8).values()
@@ -170,10 +183,10 @@ def change_topic(request, topic, already_done):
         time.sleep(1)
 
 
-def main():
+def main() -> None:
     admin = AdminClient(settings())
 
-    def create(number):
+    def create(number: int) -> None:
         topic = NewTopic(Round(number).topic, len(PARTITIONS))
         change_topic(admin.create_topics, topic, KafkaError.TOPIC_ALREADY_EXISTS)
 

@@ -148,7 +148,7 @@ def gray_faults(results):
 
     p90_ms = lambda rows: statistics.median(row.get("p90_ms", math.inf) for row in rows)
     rate = lambda rows: statistics.mean(row.get("acknowledged_per_s", 0) for row in rows)
-    # The clients compete with the nodes for the CPUs, so the allowance exceeds the 10 ms of gray.sh.
+    # The clients compete with the nodes for the CPUs, so the allowance exceeds the 10 ms of test_gray.py.
     limit = 2 * p90_ms(calm) + 50
     worst, description = max((p90_ms(during(it)), it.description) for it in faults)
     yield Verdict("gray faults: latency", worst <= limit, f"p90 {worst:.0f} ms ({description}); limit {limit:.0f}")

@@ -36,7 +36,7 @@ import org.apache.kafka.common.serialization.StringDeserializer;
 import org.apache.kafka.common.serialization.StringSerializer;
 
 /**
- * A Flink job with an exactly-once Kafka sink for flink.sh and mirror.sh: input generator, job and checker.
+ * A Flink job with an exactly-once Kafka sink for test_flink.py and the mirror: input generator, job and checker.
  *
  * <p>The input is the numbers from 0, and the key of a number is its remainder modulo {@code KEYS}. For each number, the
  * job writes the number and the running count of its key. All numbers of a key are in one input partition, in order, so

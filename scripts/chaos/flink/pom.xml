@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- Flink and its Kafka connector as jars. Nothing here is built: flink.sh only copies the dependencies. -->
+<!-- Flink and its Kafka connector as jars. Nothing here is built: the checks only copy the dependencies. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>corelog</groupId>

@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- Kafka Streams as jars. Nothing here is built: kill-streams.sh only copies the dependencies. -->
+<!-- Kafka Streams as jars. Nothing here is built: the checks only copy the dependencies. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>corelog</groupId>

@@ -1,4 +1,4 @@
-"""Attacks a running broker. Each output line has the verdict, attack, outcome, and the broker's memory and descriptors.
+"""Sends hostile and malformed input to a broker of its own. --count is the number of connections in a flood.
 
 A check passes if the outcome is the expected one, the broker still serves other clients, and no sockets leak. Checks
 named "control" are legitimate requests, so that a broker that rejects everything fails.
@@ -15,28 +15,29 @@ import socket
 import ssl
 import struct
 import subprocess
-import sys
-import tempfile
 import threading
 import time
 from pathlib import Path
 
-import lab
+import pytest
+import tools
 import wire
 from brokers import eventually
 from cryptography.hazmat.primitives import serialization
-from lab import PASSWORDS, Certificate, b64, frame
+from interop.lab import BACKENDS
 from schema import Repeat
+from security import lab
+from security.lab import PASSWORDS, Certificate, b64, frame
 
-FLOOD = int(os.environ.get("FLOOD", 10_000))
 CLOSED, REJECTED, SERVED = "closed", "58, closed", "0, served"
 TLS12 = ssl.TLSVersion.TLSv1_2
-ATTACKS, SECRETS = [], [*PASSWORDS.values(), lab.METRICS_TOKEN, lab.KEY_PASSWORD, lab.TOKEN_KEY, "Wrong-Secret-6"]
+ATTACKS = []
+SECRETS = [*PASSWORDS.values(), lab.METRICS_TOKEN, lab.KEY_PASSWORD, lab.TOKEN_KEY, "Wrong-Secret-6"]
 
 
 def attack(name, wanted, act=None):
     """Registers an attack. `act` receives the test broker and returns an outcome, which must fully match `wanted`."""
-    return ATTACKS.append((name, wanted, act)) if act else lambda act: attack(name, wanted, act)
+    return ATTACKS.append(pytest.param(wanted, act, id=name)) if act else lambda act: attack(name, wanted, act)
 
 
 def exchange(name, wanted, act, listener="SASL_SSL"):
@@ -670,77 +671,6 @@ def _(it):
     it.connect("nodes", context).end()
 
 
-# --- floods
-def flood(it, listener, data):
-    """Floods a listener from the same address as the legitimate client."""
-    sockets = []
-    for _ in range(FLOOD):
-        sockets.append(socket.create_connection(("127.0.0.1", it.ports[listener]), 20))
-        outcome_of(lambda _: sockets[-1].sendall(data), it)
-    return survived_flood(it)
-
-
-def survived_flood(it):
-    is_served, maximum = it.user("alice").is_served(), int(it.peak_memory())
-    return (
-        f"others are {'served' if is_served else 'not served'}, "
-        f"{maximum} MiB at most is {'within' if maximum << 20 <= lab.MEMORY else 'beyond'} --memory"
-    )
-
-
-def same_assignment(it):
-    it.operator.find_coordinator("synced")
-    protocol = {
-        "SessionTimeoutMs": 30_000,
-        "RebalanceTimeoutMs": 1000,
-        "ProtocolType": "x",
-        "Protocols": [{"Name": "p"}],
-    }
-    joined = it.operator.request("JoinGroup", 3, {"GroupId": "synced", **protocol})
-    sync = {"GroupId": "synced", "GenerationId": joined["GenerationId"], "MemberId": joined["MemberId"]}
-    assert (
-        it.operator.request(
-            "SyncGroup", 3, {**sync, "Assignments": [{"MemberId": joined["MemberId"], "Assignment": bytes(900_000)}]}
-        )["ErrorCode"]
-        == 0
-    )
-    hogs = [lab.Client(it.ports["PLAINTEXT"], receive_buffer=4096) for _ in range(2000)]
-    for hog in hogs:
-        outcome_of(lambda _: hog.raw(hog.frame("SyncGroup", 3, sync) * 6), it)
-    time.sleep(5)
-    return survived_flood(it)
-
-
-def many_topics(it):
-    topics = [{"Name": f"t{number}", "NumPartitions": 1, "ReplicationFactor": 1} for number in range(10_000)]
-    clients = [it.connect("PLAINTEXT") for _ in range(20)]
-    frame = clients[0].frame("CreateTopics", 7, {"Topics": topics, "timeoutMs": 30_000, "validateOnly": True})
-    askers = [threading.Thread(target=lambda client=client: client.raw(frame).receive()) for client in clients]
-    [asker.start() for asker in askers]
-    [asker.join() for asker in askers]
-    return survived_flood(it)
-
-
-if FLOOD:
-    SURVIVES_FLOOD = r"others are served, \d+ MiB at most is within --memory"
-    attack("flood: silence", SURVIVES_FLOOD, lambda it: flood(it, "SASL_SSL", b""))
-    attack("flood: hellos", SURVIVES_FLOOD, lambda it: flood(it, "SASL_SSL", hello(it)))
-    attack(
-        "flood: an incomplete 64 KiB hello",
-        SURVIVES_FLOOD,
-        lambda it: flood(
-            it, "SASL_SSL", b"\x16\x03\x01\x00\x04\x01\x00\xff\xf0" + (b"\x16\x03\x01\x3a\x98" + bytes(15_000)) * 4
-        ),
-    )
-    attack(
-        "flood: an incomplete 60 kB token",
-        SURVIVES_FLOOD,
-        lambda it: flood(it, "SASL_PLAINTEXT", struct.pack(">i", 60_000) + bytes(30_000)),
-    )
-    attack("flood: unread responses with the same 900 kB assignment", SURVIVES_FLOOD, same_assignment)
-    attack("flood: validating the creation of 10,000 topics", SURVIVES_FLOOD, many_topics)
-
-
 # --- audit log
 @attack("audit: unauthenticated connections to the cluster and HTTP ports", "CLUSTER HTTP")
 def _(it):
@@ -802,32 +732,111 @@ def outcome_of(act, it):
         return "no response"
 
 
-def main():
-    chosen = [it for it in ATTACKS if re.search(sys.argv[1] if len(sys.argv) > 1 else "", it[0])]
-    with tempfile.TemporaryDirectory() as folder:
-        it, failed = lab.Lab(Path(folder)), 0
-        try:
-            for name, wanted, act in chosen:
-                maximum = it.sockets()
-                it.forget_peak()
-                printed = outcome_of(act, it)
-                gc.collect()
-                holds = (
-                    re.fullmatch(wanted, printed)
-                    and eventually(lambda: it.sockets() <= maximum, 30, 0.02)
-                    and it.operator.is_served()
-                )
-                failed += not holds
-                print(
-                    "pass" if holds else "FAIL",
-                    f"{name}: {printed} | {it.held()[0]} MiB, {it.held()[1]} descriptors",
-                    flush=True,
-                )
-        finally:
-            it.kill()
-    print(f"attacks: {len(chosen) - failed} passed, {failed} failed")
-    return failed > 0
+@pytest.fixture(scope="module")
+def it(request, corelog, tmp_path_factory):
+    """The broker. Its environment is the parameter, if a check gives one."""
+    tools.debian("openssl:openssl")
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in getattr(request, "param", {}).items():
+            patch.setenv(name, value)
+        broker = lab.Lab(tmp_path_factory.mktemp("attacks"))
+    yield broker
+    broker.kill()
 
 
-if __name__ == "__main__":
-    sys.exit(main())
+def check(it, wanted, act):
+    max_sockets = it.sockets()
+    it.forget_peak()
+    outcome = outcome_of(act, it)
+    # Closes the connections of `act`.
+    gc.collect()
+    print(f"{outcome} | {it.held()[0]} MiB, {it.held()[1]} descriptors")
+    assert re.fullmatch(wanted, outcome)
+    assert eventually(lambda: it.sockets() <= max_sockets, 30, 0.02), "the broker keeps a socket"
+    assert it.operator.is_served()
+
+
+@pytest.mark.parametrize(("wanted", "act"), ATTACKS)
+@pytest.mark.parametrize("it", BACKENDS, indirect=True)
+def test_attack(it, wanted, act):
+    check(it, wanted, act)
+
+
+# --- floods
+def flood(it, connections, listener, data):
+    """Floods a listener from the same address as the legitimate client."""
+    sockets = []
+    for _ in range(connections):
+        sockets.append(socket.create_connection(("127.0.0.1", it.ports[listener]), 20))
+        outcome_of(lambda _: sockets[-1].sendall(data), it)
+    return survived_flood(it)
+
+
+def survived_flood(it):
+    is_served, maximum = it.user("alice").is_served(), int(it.peak_memory())
+    return (
+        f"others are {'served' if is_served else 'not served'}, "
+        f"{maximum} MiB at most is {'within' if maximum << 20 <= lab.MEMORY else 'beyond'} --memory"
+    )
+
+
+def same_assignment(it):
+    it.operator.find_coordinator("synced")
+    protocol = {
+        "SessionTimeoutMs": 30_000,
+        "RebalanceTimeoutMs": 1000,
+        "ProtocolType": "x",
+        "Protocols": [{"Name": "p"}],
+    }
+    joined = it.operator.request("JoinGroup", 3, {"GroupId": "synced", **protocol})
+    sync = {"GroupId": "synced", "GenerationId": joined["GenerationId"], "MemberId": joined["MemberId"]}
+    assert (
+        it.operator.request(
+            "SyncGroup", 3, {**sync, "Assignments": [{"MemberId": joined["MemberId"], "Assignment": bytes(900_000)}]}
+        )["ErrorCode"]
+        == 0
+    )
+    hogs = [lab.Client(it.ports["PLAINTEXT"], receive_buffer=4096) for _ in range(2000)]
+    for hog in hogs:
+        outcome_of(lambda _: hog.raw(hog.frame("SyncGroup", 3, sync) * 6), it)
+    time.sleep(5)
+    return survived_flood(it)
+
+
+def many_topics(it):
+    topics = [{"Name": f"t{number}", "NumPartitions": 1, "ReplicationFactor": 1} for number in range(10_000)]
+    clients = [it.connect("PLAINTEXT") for _ in range(20)]
+    frame = clients[0].frame("CreateTopics", 7, {"Topics": topics, "timeoutMs": 30_000, "validateOnly": True})
+    askers = [threading.Thread(target=lambda client=client: client.raw(frame).receive()) for client in clients]
+    [asker.start() for asker in askers]
+    [asker.join() for asker in askers]
+    return survived_flood(it)
+
+
+SURVIVES_FLOOD = r"others are served, \d+ MiB at most is within --memory"
+LONG_HELLO = b"\x16\x03\x01\x00\x04\x01\x00\xff\xf0" + (b"\x16\x03\x01\x3a\x98" + bytes(15_000)) * 4
+CONNECTION_FLOODS = {
+    "silence": ("SASL_SSL", lambda it: b""),
+    "hellos": ("SASL_SSL", hello),
+    "an incomplete 64 KiB hello": ("SASL_SSL", lambda it: LONG_HELLO),
+    "an incomplete 60 kB token": ("SASL_PLAINTEXT", lambda it: struct.pack(">i", 60_000) + bytes(30_000)),
+}
+REQUEST_FLOODS = {
+    "unread responses with the same 900 kB assignment": same_assignment,
+    "validating the creation of 10,000 topics": many_topics,
+}
+
+
+@pytest.mark.manual
+@pytest.mark.parametrize("name", CONNECTION_FLOODS)
+def test_flood_of_connections(it, count, name):
+    """Run it after a change to the limits on connections that have not authenticated."""
+    listener, data = CONNECTION_FLOODS[name]
+    check(it, SURVIVES_FLOOD, lambda it: flood(it, count or 10_000, listener, data(it)))
+
+
+@pytest.mark.manual
+@pytest.mark.parametrize("name", REQUEST_FLOODS)
+def test_flood_of_requests(it, name):
+    """Run it after a change to the memory accounting of requests and responses."""
+    check(it, SURVIVES_FLOOD, REQUEST_FLOODS[name])

@@ -1,4 +1,8 @@
-"""Compares address ranges in ACLs with Apache Kafka. Run it through acl-ranges.sh, which creates the network.
+"""Asks Apache Kafka and Corelog the same questions about address ranges in ACLs, and compares the answers.
+
+The questions are the result of CreateAcls for well-formed and malformed hosts, and the access of clients at several
+addresses. On Corelog, the HTTP API and the schema registry must give the same access as the Kafka protocol. The brokers
+run in a network namespace of their own. The option -rP shows Kafka's answers.
 
 The super user logs in on a listener of its own. The other clients are User:ANONYMOUS, which is not a super user.
 """
@@ -7,16 +11,17 @@ import collections
 import contextlib
 import http.client
 import json
-import os
 import subprocess
-import sys
-import tempfile
-from pathlib import Path
 
+import pytest
+import tools
 import wire
-from brokers import TIMEOUT_S, Broker, Failure, exit_on_sigterm, free_port, wait_until
+from brokers import TIMEOUT_S, Broker, Failure, free_port, wait_until
+from isolation import isolated
+from kafka_server import kafka_command
 
-SCRIPTS = Path(__file__).resolve().parents[1]
+pytestmark = [pytest.mark.nightly, pytest.mark.root]
+
 TOPIC = "orders"
 PASSWORD = "secret-of-the-check"
 # Kafka's codes in an ACL.
@@ -29,6 +34,7 @@ TOPIC_AUTHORIZATION_FAILED = 29
 CLUSTER_AUTHORIZATION_FAILED = 31
 
 # A client binds `source`. If `is_dual_stack`, it connects to a listener on [::], and otherwise to one on 127.0.0.1.
+# The name of an IPv4 client of the dual-stack listener ends with d.
 Caller = collections.namedtuple("Caller", "source is_dual_stack")
 CALLERS = {
     "127.0.0.1": Caller("127.0.0.1", False),
@@ -106,10 +112,16 @@ INTENDED_DIFFERENCES = {
     "Allow 'fe80::%missing/64'": {"CreateAcls": "accepted", "DescribeAcls": "unchanged", "Fetch": "fe80::1"},
 }
 
+ACL_SUBJECTS = {
+    ", ".join(f"{permission} {host!r}" for permission, host in acls): acls
+    for acls in [*([("Allow", host)] for host in HOSTS), *COMBINATIONS]
+}
+FILTER_SUBJECTS = {f"filter {host!r}": host for host in FILTERS}
 
-def create_network():
+
+def add_addresses():
     sources = [it.source.removesuffix("%lo") for it in CALLERS.values() if it.source.startswith("f")]
-    commands = ["link set lo up", *(f"address add {source}/128 dev lo nodad" for source in sources)]
+    commands = [f"address add {source}/128 dev lo nodad" for source in sources]
     subprocess.run(["ip", "-batch", "-"], input="\n".join(commands) + "\n", text=True, check=True)
 
 
@@ -196,8 +208,7 @@ class Server:
     def answers(self):
         """Returns the answer to each kind of request, for each subject. A subject is a list of ACLs, or a filter."""
         answers = {}
-        for acls in [*([("Allow", host)] for host in HOSTS), *COMBINATIONS]:
-            subject = ", ".join(f"{permission} {host!r}" for permission, host in acls)
+        for subject, acls in ACL_SUBJECTS.items():
             code = self.replace_acls(acls)
             answers[subject] = {"CreateAcls": f"error {code}" if code else "accepted"}
             if not code:
@@ -205,22 +216,26 @@ class Server:
                 answers[subject]["DescribeAcls"] = "unchanged" if is_unchanged else repr(self.stored_hosts())
                 answers[subject] |= self.access()
         self.replace_acls([("Allow", FILTERS[0])])
-        return answers | {f"filter {host!r}": {"DescribeAcls": str(self.stored_hosts(host))} for host in FILTERS}
+        return answers | {it: {"DescribeAcls": str(self.stored_hosts(host))} for it, host in FILTER_SUBJECTS.items()}
 
 
 class Kafka(Server):
     def broker(self, work):
-        command = [SCRIPTS / "interop/kafka-server.sh", os.environ["KAFKA_LIBS"], work / "kafka"]
-        command += [self.ports["ADMIN"], self.ports["CONTROLLER"], *self.settings("CONTROLLER")]
-        command += ["inter.broker.listener.name=ADMIN", "log.cleaner.dedupe.buffer.size=2097152"]
-        command += ["sasl.mechanism.inter.broker.protocol=PLAIN", "sasl.mechanism.controller.protocol=PLAIN"]
-        return Broker(command, work / "kafka.log", env=os.environ | {"JAVA_TOOL_OPTIONS": "-XX:TieredStopAtLevel=1"})
+        settings = self.settings("CONTROLLER")
+        settings += ["inter.broker.listener.name=ADMIN", "log.cleaner.dedupe.buffer.size=2097152"]
+        settings += ["sasl.mechanism.inter.broker.protocol=PLAIN", "sasl.mechanism.controller.protocol=PLAIN"]
+        command = kafka_command(work / "kafka", self.ports["ADMIN"], settings, controller_port=self.ports["CONTROLLER"])
+        return Broker(command, work / "kafka.log")
 
 
 class Corelog(Server):
+    def __init__(self, binary):
+        super().__init__()
+        self.binary = binary
+
     def broker(self, work):
         (work / "corelog.properties").write_text("\n".join(self.settings()) + "\n")
-        command = [os.environ["BROKER"], "--data-dir", work / "corelog", "--memory=256MiB", "--journal=64MiB"]
+        command = [self.binary, "--data-dir", work / "corelog", "--memory=256MiB", "--journal=64MiB"]
         command += ["--shards=1", "--insecure", "--audit-log=off", "--console=on", f"--http=[::]:{self.ports['http']}"]
         command += [f"--schema-registry=[::]:{self.ports['registry']}", "--config", work / "corelog.properties"]
         return Broker(command, work / "corelog.log")
@@ -269,52 +284,28 @@ def allowed_callers(ask, success, denial):
     return next((group for group, names in groups.items() if names == allowed), " ".join(allowed))
 
 
-def ask(server):
-    with tempfile.TemporaryDirectory(prefix="corelog-acl-ranges.") as work, server.broker(Path(work)) as broker:
-        try:
-            server.prepare(broker)
-            return server.answers()
-        except Exception:
-            print(*broker.printed().splitlines()[-20:], sep="\n")
-            raise
+def ask(server, work):
+    with server.broker(work) as broker:
+        server.prepare(broker)
+        return server.answers()
 
 
-def print_answers(answers):
-    print(f"Kafka's answers. The clients are {' '.join(CALLERS)}; d marks an IPv4 client of a dual-stack listener.")
-    for subject, row in answers.items():
-        usual = {"CreateAcls": "accepted", "DescribeAcls": "unchanged", "InitProducerId": row.get("Fetch")}
-        print(f"  {subject:46}", "; ".join(f"{kind}: {it}" for kind, it in row.items() if it != usual.get(kind)))
-    print("InitProducerId is shown only where it admits other clients than Fetch.")
+@pytest.fixture(scope="module")
+def answers(corelog, tmp_path_factory):
+    """Kafka's answers and Corelog's."""
+    tools.debian("ip:iproute2")
+    tools.kafka_jars()
+    work = tmp_path_factory.mktemp("acl-ranges")
+    with isolated():
+        add_addresses()
+        return ask(Kafka(), work), ask(Corelog(corelog), work)
 
 
-def differences(kafka, corelog):
-    """Yields a line for each subject with wrong answers of Corelog."""
-    for subject, row in corelog.items():
-        expected = kafka[subject] | INTENDED_DIFFERENCES.get(subject, {})
-        wrong = collections.defaultdict(list)
-        for kind, answer in row.items():
-            # The HTTP requests must admit the same clients as Fetch. An ACL that Kafka refuses has no such answer.
-            wanted = expected.get(kind, expected.get("Fetch"))
-            if wanted not in (answer, None):
-                wrong[f"found {answer}, expected {wanted}"].append(kind)
-        if wrong:
-            yield f"  {subject}: " + "; ".join(f"{', '.join(kinds)}: {text}" for text, kinds in wrong.items())
-
-
-def main(arguments):
-    if arguments not in ([], ["--kafka"]):
-        sys.exit(f"found the arguments {arguments}; expected none, or --kafka")
-    exit_on_sigterm()
-    create_network()
-    kafka = ask(Kafka())
-    print_answers(kafka)
-    if arguments:
-        return
-    corelog = ask(Corelog())
-    wrong = list(differences(kafka, corelog))
-    print(*wrong, f"acl-ranges: Corelog differs from Kafka in {len(wrong)} of {len(corelog)} cases", sep="\n")
-    sys.exit(bool(wrong))
-
-
-if __name__ == "__main__":
-    main(sys.argv[1:])
+@pytest.mark.parametrize("subject", [*ACL_SUBJECTS, *FILTER_SUBJECTS])
+def test_same_answers_as_kafka(answers, subject):
+    of_kafka, of_corelog = (it[subject] for it in answers)
+    print(f"Kafka's answers: {of_kafka}")
+    expected = of_kafka | INTENDED_DIFFERENCES.get(subject, {})
+    for kind, answer in of_corelog.items():
+        # The HTTP requests must admit the same clients as Fetch. An ACL that Kafka refuses has no such answer.
+        assert expected.get(kind, expected.get("Fetch")) in (answer, None), kind

@@ -1,6 +1,6 @@
 <?xml version="1.0" encoding="UTF-8"?>
 <!-- Apache Kafka's broker and command-line tools, as jars. Nothing here is built: scripts only copy the dependencies.
-     scripts/lib/kafka-libs.sh overrides kafka.version. -->
+     scripts/lib/tools.py overrides kafka.version. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>corelog</groupId>

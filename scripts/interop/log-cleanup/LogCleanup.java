@@ -9,7 +9,7 @@ import org.apache.kafka.common.header.internals.RecordHeader;
 import org.apache.kafka.common.serialization.*;
 
 /**
- * The client for log-cleanup.sh. Commands:
+ * The client for test_log_cleanup.py. Commands:
  *
  *   write HOST:PORT [NAME=VALUE...]  produce a fixed set of records, with extra topic configs for this broker
  *   age HOST:PORT                    set a retention of one hour on the time-limited topics

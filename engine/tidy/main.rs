@@ -1,7 +1,6 @@
 //! Checks of the repository that the compiler cannot make. They read the sources as text and depend on no crate of the
 //! workspace.
 
-mod benchmarks;
 mod docs;
 mod formats;
 mod profiles;

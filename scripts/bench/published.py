@@ -1,174 +1,306 @@
-"""Implements `bench.sh published`: makes the runs of a release's benchmark that its folder does not have yet."""
+"""The cases of a release's run, and its page and chart, which need only the files in the results folder."""
 
-import contextlib
-import csv
-import hashlib
-import json
-import os
-import platform
-import re
-import shutil
-import subprocess
-import sys
-import time
-import traceback
+import functools
+from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
-import bench
-import binaries
-import published_report
-import sustained
-import volumes
-from bench import DATA, OUT, ROUNDS, RUN_GB
-from brokers import exit_on_sigterm
-from published_report import CASES, CONTESTANTS, RUNS, SETUP, Report
+from brokers import Failure
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
 
-# A run is void if the hypervisor withholds more than this share of the machine's CPU time while it is measured.
-MAX_STOLEN_SHARE = 0.1
-# The hypervisor's work for a saturated disk counts as stolen too, and can take a sixth of two CPUs.
-MAX_STOLEN_SHARE_ON_BUSY_DISK = 0.25
-MAX_ATTEMPTS = 3
-PART_MINUTES = float(os.environ.get("PART_MINUTES", 45))
-# The exit status when runs remain for the next part. It is EX_TEMPFAIL.
-UNFINISHED = 75
-FIELDS = ["workload", "contestant", "round", "attempt", "ended", "ok", *sustained.MEASURES]
+from . import charts
+from .disks import CLOUD, MAX_DIRTY_MIB
+from .markdown import footnotes, median_and_range, number, page, paragraph, table
+from .results import Results, Row
 
-
-class PartEnded(Exception):
-    """The time of this part is up."""
-
-
-def output(*words):
-    return subprocess.check_output(words, text=True).strip()
-
-
-def describe_binary(path):
-    digest = hashlib.sha256(Path(path).read_bytes()).hexdigest()[:16]
-    is_static = "=>" not in subprocess.run(["ldd", path], capture_output=True, text=True).stdout
-    linkage = "static" if is_static else "dynamically linked, so not the packaged build"
-    return f"{output(path, '--version').split()[1]}, {linkage}, SHA-256 {digest}"
-
-
-def describe_setup():
-    """Returns the facts that must be the same for all results of one folder."""
-    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
-    filesystem = output("findmnt", "-n", "-o", "FSTYPE", "-T", DATA).split()[-1]
-    kafka = next(Path(bench.LIBS).glob("kafka-server-[0-9]*.jar")).stem.removeprefix("kafka-server-")
-    changes = [f"{name}={os.environ[name]}" for name in ("MEMORY", "NEW_FLAGS") if os.environ.get(name)]
-    return {
-        "Machine": f"{bench.CPUS} × {model[1] if model else platform.machine()}, "
-                   f"{bench.MACHINE_MEMORY / 2**30:.0f} GiB, Linux {platform.release().split('-')[0]}, {filesystem}",
-        "Corelog": describe_binary(binaries.BROKER),
-        "Archive": Path(os.environ.get("ARCHIVE") or "none").name,
-        "Corelog's settings": " ".join(changes) or "the defaults, with the scrub on",
-        "Kafka": f"{kafka}, {output('java', '--version').splitlines()[0]}, 1 GiB of heap, and the page cache",
-        "loadgen": describe_binary(binaries.LOADGEN),
-        "Rounds": ROUNDS,
-        "Seconds per saturated run": sustained.RUN_SECONDS,
-        "Records per run of Kafka's tool": sustained.JAVA_RECORDS,
-        "Maximum stolen share": MAX_STOLEN_SHARE,
-        "Maximum stolen share, if saturated on the local disk": MAX_STOLEN_SHARE_ON_BUSY_DISK,
-        "Maximum attempts": MAX_ATTEMPTS,
-    }
+LABELS = {"new-flush": "Corelog, default", "kafka-flush": "Kafka, flushing",
+          "new": "Corelog, relaxed", "kafka": "Kafka, default"}
+CONTESTANTS = list(LABELS)
+# Corelog and Kafka with similar durability.
+PAIRS = {"Flushed": ("new-flush", "kafka-flush"), "Not flushed": ("new", "kafka")}
+COMPARISONS = {"Both with their defaults, so only Corelog flushes": ("new-flush", "kafka"),
+               "Both flush": PAIRS["Flushed"], "Neither waits for the flush": PAIRS["Not flushed"]}
+METRICS = {
+    "mb_per_s": "MB/s",
+    "bandwidth_percent": "% of the bandwidth",
+    "p50_ms": "Produce p50, ms",
+    "p99_ms": "Produce p99, ms",
+    "end_to_end_p50_ms": "End-to-end p50, ms",
+    "end_to_end_p99_ms": "End-to-end p99, ms",
+    "cpu_s_per_gb": "Broker CPU s per GB",
+    "device_iops": "IOPS",
+    "delayed_until_s": "Last delayed second",
+}
+HIGHER_IS_BETTER = ("mb_per_s", "bandwidth_percent")
+PRODUCE = ("p50_ms", "p99_ms")
+END_TO_END = ("end_to_end_p50_ms", "end_to_end_p99_ms")
+AT_FIXED_RATE = (*PRODUCE, *END_TO_END, "cpu_s_per_gb")
+CLOUD_DISK = f"{CLOUD['latency_us'] / 1000:g} ms, {CLOUD['iops']:,} IOPS and {CLOUD['mb_per_s']} MB/s"
 
 
-def record_setup():
-    """Saves the setup before the first run, or exits if the folder has results of another setup."""
-    setup = describe_setup()
-    if not SETUP.exists():
-        disk_rate = sustained.Disk(None).durable_mb_per_s()
-        once = {"Date": time.strftime("%F"), "Local disk": f"{disk_rate:,.0f} MB/s of durable writes"}
-        SETUP.write_text(json.dumps(once | setup, indent=1, ensure_ascii=False) + "\n")
-    saved = json.loads(SETUP.read_text())
-    for name, value in setup.items():
-        if saved.get(name) != value:
-            sys.exit(f"{name} is '{value}', but the results in {OUT} are for '{saved.get(name)}'; give another OUT")
+class About(NamedTuple):
+    title: str
+    text: str
+    columns: tuple[str, ...] = ("mb_per_s", *AT_FIXED_RATE)
+    # The length of a run, relative to that of a saturated one. 0 if a number of records ends the run.
+    length: float = 1
+
+    def half_s(self, saturated_s: int) -> int:
+        """Returns the seconds of the warm-up, which are also those of the measurement."""
+        return max(1, round(self.length * saturated_s / 2))
 
 
-def record_attempt(case, name, number, attempt, values):
-    """Appends a row. No row is ever changed or removed, so the report can disclose every attempt."""
-    row = dict(zip(FIELDS, [case, name, number, attempt, time.strftime("%FT%T")], strict=False)) | values
-    with RUNS.open("a", newline="") as file:
-        writer = csv.DictWriter(file, FIELDS)
-        if not file.tell():
-            writer.writeheader()
-        writer.writerow({key: bench.cell(value) for key, value in row.items()})
-        file.flush()
-        os.fsync(file.fileno())
+# The option +relaxed applies only to the contestant `new`.
+FEW = "throughput+relaxed"
+HUNDRED = "release-gate+relaxed"
+MANY = "many-partitions+relaxed"
+REPLICATED = "throughput+rf3+relaxed"
+LOCAL = "simple@10k+relaxed"
+ON_CLOUD = "simple@10k+cloud+relaxed"
+TOOL = "java-producer+12p+relaxed"
+SICK = "simple@1k+sick+relaxed"
+BANDWIDTH = {f"produce-batches+cloud+{count}p+relaxed": count for count in (12, 100, 1000)}
+CASES = {
+    FEW: About("12 partitions", "One saturated node, with 3 producers and 3 consumers."),
+    HUNDRED: About("100 partitions", "One saturated node, with 16 producers and 8 consumers."),
+    MANY: About("2,000 partitions", "One saturated node. Keys scatter the records."),
+    REPLICATED: About(
+        "Three replicas",
+        "Three saturated nodes share the CPUs and the disk. The 12 partitions have `min.insync.replicas=2`."),
+    LOCAL: About(
+        "Local disk", "10,000 records/s on one node with 6 partitions, a producer and a consumer.",
+        AT_FIXED_RATE, 2 / 3),
+    ON_CLOUD: About(
+        "Cloud disk",
+        f"The same load on XFS, on an emulated volume with {CLOUD_DISK}. The emulation takes CPU time from the broker.",
+        (*AT_FIXED_RATE, "device_iops"), 2 / 3),
+    TOOL: About(
+        "Kafka's producer tool",
+        "`kafka-producer-perf-test` writes to 12 partitions of one node, with the producer's default settings and "
+        "without a rate limit or a consumer. The whole run counts.",
+        ("mb_per_s", *PRODUCE), 0),
+    SICK: About(
+        "One sick node of three",
+        "1,000 records/s with three replicas. From second 1, a node that is not the active controller is paused for "
+        "one second in every two. The latencies omit the warm-up, in which a cluster can detect the fault. The last "
+        "column gives the last second with a p99 of 500 ms or more. Pauses affect all brokers alike, whereas slow "
+        "flushes would not delay a Kafka that does not flush.",
+        (*AT_FIXED_RATE, "delayed_until_s"), 5 / 4),
+    **{name: About(
+        f"Cloud disk, {count:,} partitions",
+        "Batches of 16 KiB saturate one node, without consumers. The share counts the record bytes that are both "
+        f"acknowledged and written to the volume. At most {MAX_DIRTY_MIB} MiB may wait in the page cache.",
+        ("bandwidth_percent", *PRODUCE, "cpu_s_per_gb"), 1 / 2) for name, count in BANDWIDTH.items()},
+}
+# The rows of the table for the front page, each with the case and the metric of every figure in a cell. They are
+# chosen before the run, whichever broker wins.
+HEADLINES = {
+    **{f"{CASES[case].title}, MB/s": [(case, "mb_per_s")] for case in (FEW, HUNDRED, MANY, REPLICATED)},
+    "CPU s per GB, 12 partitions": [(FEW, "cpu_s_per_gb")],
+    **{f"{CASES[case].title}, {name} ms": [(case, metric) for metric in metrics]
+       for case in (LOCAL, ON_CLOUD) for name, metrics in [("produce", PRODUCE), ("end-to-end", END_TO_END)]},
+    "Kafka's producer tool, MB/s": [(TOOL, "mb_per_s")],
+    "Sick node, produce ms": [(SICK, metric) for metric in PRODUCE],
+    "Cloud disk, % of bandwidth": [(case, "bandwidth_percent") for case in BANDWIDTH],
+}
+# The title of each row of the chart, and the title, the case and the metric of its panels.
+CHART = {
+    "Sustained throughput in MB/s (higher is better)":
+        [(CASES[case].title, case, "mb_per_s") for case in (FEW, HUNDRED, MANY, REPLICATED)],
+    **{f"Latency at 10,000 records/s on the {CASES[case].title.lower()}, in ms (lower is better)":
+       [(METRICS[metric].removesuffix(", ms"), case, metric) for metric in (*PRODUCE, *END_TO_END)]
+       for case in (LOCAL, ON_CLOUD)},
+}
 
 
-def run_until_valid(case, name, number, lasting, disk):
-    """Repeats a void run at once. A failed run is left to the next command."""
-    while (run := Report().run(case.name, name, number)).is_due():
-        attempt = len(run.attempts) + 1
-        values = sustained.run_once(case, name, f"{number}-{attempt}", lasting, disk)
-        record_attempt(case.name, name, number, attempt, values)
-        outcome = run.outcome(Report().run(case.name, name, number).attempts[-1])
-        measures = dict.fromkeys(["mb_per_s", *CASES[case.name].columns, "stolen_share"])
-        shown = [f"{it}={bench.cell(values[it])}" for it in measures if it in values]
-        print(time.strftime("%T"), case.name, name, f"round {number}: {outcome}", *shown, flush=True)
-        if outcome == "failed":
-            return
+def show(metric: str, value: float) -> str:
+    return f"{value:.0f}" if metric == "bandwidth_percent" else number(value)
 
 
-def run_part(names):
-    """Returns False if an error has ended a group of cases early. Raises PartEnded."""
-    deadline = time.monotonic() + 60 * PART_MINUTES
+class Report(Results):
+    def value_of(self, row: Row, metric: str) -> float | None:
+        if metric != "bandwidth_percent":
+            return super().value_of(row, metric)
+        if not (row["mb_per_s"] and row["device_written_per_byte"]):
+            return None
+        return 100 * float(row["mb_per_s"]) * min(1, float(row["device_written_per_byte"])) / CLOUD["mb_per_s"]
 
-    def check_time():
-        if time.monotonic() > deadline:
-            raise PartEnded
+    def misses_results(self, case: str, name: str) -> bool:
+        return any(len(self.values(case, name, metric)) < len(self.rounds) for metric in CASES[case].columns)
 
-    def run_step(step, lasting, disk):
-        with contextlib.ExitStack() as cleanup:
-            if disk.volume == "cloud" and not step.case.rate:
-                volumes.limit_dirty_pages(DATA, cleanup)
-            for number in Report().due_rounds(step.case.name):
-                check_time()
-                for name in sustained.in_turn(step.contestants, number):
-                    run_until_valid(step.case, name, number, lasting, disk)
+    def cell(self, case: str, name: str, metric: str) -> str:
+        return median_and_range(self.values(case, name, metric), functools.partial(show, metric))
 
-    cases = [sustained.Case(name, CASES[name].half_s(sustained.RUN_SECONDS)) for name in names]
-    is_clean = True
-    for group in sustained.by_setup(sustained.Step(case, CONTESTANTS, ROUNDS) for case in cases):
-        check_time()
-        try:
-            sustained.run(group, run_step)
-        except PartEnded:
-            raise
-        except Exception:  # The next group has its own volume and brokers.
-            traceback.print_exc()
-            is_clean = False
-    return is_clean
+    def beats(self, case: str, metric: str, name: str, other: str) -> bool:
+        """Compares the medians as they are shown. Any result beats a missing one."""
+        own = self.median(case, name, metric)
+        others = self.median(case, other, metric)
+        if own is None or others is None:
+            return own is not None
+        return show(metric, own) != show(metric, others) and (own > others) == (metric in HIGHER_IS_BETTER)
+
+    def summary(self) -> str:
+        rivals = {name: other for pair in PAIRS.values() for name, other in (pair, pair[::-1])}
+
+        def headline(case: str, metric: str, name: str) -> str:
+            median = self.median(case, name, metric)
+            text = "–" if median is None else show(metric, median)
+            is_best = self.values(case, rivals[name], metric) and self.beats(case, metric, name, rivals[name])
+            return f"**{text}**" if is_best else text
+
+        def cell(sources: list[tuple[str, str]], name: str) -> str:
+            return " / ".join(headline(*it, name) for it in sources) + self.marks(name, [case for case, _ in sources])
+
+        rows = [[title, *(cell(sources, name) for name in CONTESTANTS)] for title, sources in HEADLINES.items()]
+        text = table(["", *LABELS.values()], rows)
+        legend = paragraph(
+            "The first two brokers flush before they acknowledge, and the last two do not. Bold is the better of each "
+            "pair. Latencies are p50 / p99, at 10,000 records/s, or at 1,000 with the sick node. That node pauses for "
+            f"1 s of every 2 s, and the first {self.half_s(SICK)} s do not count. The cloud disk is emulated, with "
+            f"{CLOUD_DISK}; the last row is for {' / '.join(f'{it:,}' for it in BANDWIDTH.values())} partitions.")
+        return "\n\n".join([text, legend, *footnotes(text)])
+
+    def half_s(self, case: str) -> int:
+        return CASES[case].half_s(self.setup["Seconds per saturated run"])
+
+    def losses(self, corelog: str, kafka: str) -> Iterator[list[str]]:
+        """Yields a row for each column of each case in which Kafka has the better median."""
+        for case, about in CASES.items():
+            for metric in about.columns:
+                if self.beats(case, metric, kafka, corelog):
+                    cells = [self.cell(case, it, metric) + self.marks(it, [case]) for it in (corelog, kafka)]
+                    yield [about.title, METRICS[metric], *cells]
+
+    def loss_sections(self) -> Iterator[str]:
+        for title, pair in COMPARISONS.items():
+            rows = list(self.losses(*pair))
+            header = ["Case", "Metric", *(LABELS[name] for name in pair)]
+            text = table(header, rows, 2) if rows else "Kafka has no better median."
+            yield from [f"### {title}", text, *footnotes(text)]
+
+    def irregular_attempts(self) -> Iterator[list[str]]:
+        """Yields a row for each attempt of each run whose first attempt was not valid."""
+        for case, about in CASES.items():
+            metrics = list(dict.fromkeys([about.columns[0], "p99_ms"]))
+            for name in CONTESTANTS:
+                for run in self.runs(case, name):
+                    for row in run.rows if run.having("void") or run.having("failed") else []:
+                        outcome = run.outcome(row) + (", counts" if row is run.counted() else "")
+                        stolen = f"{float(row['stolen_share']):.1%}" if row["stolen_share"] else "–"
+                        known = [(it, value) for it in metrics if (value := self.value_of(row, it)) is not None]
+                        result = "; ".join(f"{METRICS[it]}: {show(it, value)}" for it, value in known) or "–"
+                        yield [about.title, LABELS[name], outcome, result, row["round"], row["attempt"], stolen]
+
+    def attempts_section(self) -> list[str]:
+        rule = (
+            "This rule was fixed before the first run. A run is void if the hypervisor withheld more than "
+            f"{self.max_stolen_share(LOCAL):.0%} of the machine's CPU time during its measurement. For saturated runs "
+            f"on the local disk, the limit is {self.max_stolen_share(FEW):.0%}, because the hypervisor's work for that "
+            "disk counts as stolen too. Only a void or failed run is repeated, with at most "
+            f"{self.setup['Maximum attempts']} attempts in all. If none is valid, the void attempt with the least "
+            "stolen time counts.")
+        rows = list(self.irregular_attempts())
+        header = ["Case", "Broker", "Outcome", "Result", "Round", "Attempt", "Stolen"]
+        return [paragraph(rule), table(header, rows, 4) if rows else "No run was void, failed or repeated."]
+
+    def incomplete_cases(self) -> list[str]:
+        return [case for case in CASES if any(self.misses_results(case, name) for name in CONTESTANTS)]
+
+    def section(self, case: str) -> list[str]:
+        about = CASES[case]
+        cells = lambda name: [self.cell(case, name, metric) for metric in about.columns]
+        rows = [[label + self.marks(name, [case]), *cells(name)] for name, label in LABELS.items()]
+        text = table(["Broker", *(METRICS[it] for it in about.columns)], rows)
+        length = f" The warm-up and the measurement last {self.half_s(case)} s each." if about.length else ""
+        caveats = "\n".join(f"- {label}: {it}" for name, label in LABELS.items() for it in self.caveats(case, name))
+        introduction = paragraph(f"Case `{case}`. {about.text}{length}")
+        return [f"### {about.title}", introduction, text, *footnotes(text), caveats]
+
+    def page(self) -> str:
+        # Optional remarks of the person who made the run.
+        notes = self.folder / "notes.md"
+        version = lambda name: self.setup[name].split(",")[0]
+        incomplete = "; ".join(CASES[case].title for case in self.incomplete_cases())
+        parts = [
+            f"# Corelog {version('Corelog')} beside Kafka {version('Kafka')}",
+            incomplete and paragraph(f"**This report is incomplete.** Results are missing for: {incomplete}."),
+            "![Throughput and latency of Corelog and Kafka](overview.svg)",
+            self.summary(),
+            paragraph(
+                "The flushing Kafka's topics have `flush.messages=1`, and the relaxed Corelog's have "
+                "`durability=relaxed`. **Killing the process of every replica can lose acknowledged records of a "
+                "relaxed topic, unlike in Kafka.** All brokers get the same clients, which run on the brokers' "
+                "machine, with 1 KiB records and `acks=all`. The consumers verify every record. Latency includes the "
+                "producer's linger."),
+            "## Setup",
+            table(["Item", "Value"], self.setup.items(), 2),
+            paragraph(
+                "The command is `scripts/bench.sh published`; see the "
+                "[method](../../scripts/bench/README.md#method). [runs.csv](runs.csv) has every attempt."),
+            f"## Notes\n\n{notes.read_text().strip()}" if notes.exists() else "",
+            "## Void and repeated runs",
+            *self.attempts_section(),
+            "## Where Kafka wins",
+            "These lists are generated from every column of [all results](#all-results).",
+            *self.loss_sections(),
+            "## All results",
+            paragraph(
+                "A cell has the median of the rounds, and their range. The latency of a saturated broker is mostly "
+                "the time in its queues."),
+            *(part for case in CASES for part in self.section(case)),
+        ]
+        return page(parts)
+
+    def draw_panel(self, axes: Axes, case: str, metric: str) -> list[str]:
+        """Draws a bar for each median, and returns the texts beside the bars."""
+        # The latency of an overloaded broker grows with the length of the run, and would dwarf the other bars.
+        overloaded = [name for name in CONTESTANTS if self.median(case, name, "overloaded")]
+        medians = {name: None if name in overloaded else self.median(case, name, metric) for name in CONTESTANTS}
+        # A gap separates the pairs.
+        places = [0, 1, 2.4, 3.4]
+        texts = []
+        for place, (name, median) in zip(places, medians.items(), strict=True):
+            axes.barh(place, median or 0, 0.8, color=charts.BLUE if name.startswith("new") else charts.ORANGE)
+            text = ("no result" if median is None else number(median)) + self.marks(name, [case])
+            texts.append("does not keep up" if name in overloaded else text)
+            axes.annotate(texts[-1], (median or 0, place), (4, 0), textcoords="offset points", va="center", size=10,
+                          color=charts.GREY if median is None else charts.INK, annotation_clip=False)
+        longest = max(median or 0 for median in medians.values())
+        axes.set_yticks(places, list(LABELS.values()), size=10)
+        axes.set(xlim=(0, 1.45 * longest or 1), ylim=(places[-1] + 0.6, -0.6), xticks=[])
+        axes.tick_params(length=0)
+        axes.spines["bottom"].set_visible(False)
+        return texts
+
+    def draw(self, path: Path) -> None:
+        figure = Figure((charts.WIDTH_INCHES, 6.6))
+        texts = []
+        for part, (title, panels) in zip(figure.subfigures(len(CHART), squeeze=False).flat, CHART.items(), strict=True):
+            part.suptitle(title, x=0.012, ha="left", size=12, weight="bold")
+            for axes, (name, case, metric) in zip(part.subplots(1, len(panels), sharey=True), panels, strict=True):
+                axes.set_title(name, size=10)
+                texts += self.draw_panel(axes, case, metric)
+        notes = [
+            "The upper pair flushes before it acknowledges, and the lower pair does not. Each panel has its own scale.",
+            f"Medians of {self.setup['Rounds']} runs, with 1 KiB records and consumers. The cloud disk is emulated, "
+            f"with {CLOUD_DISK}.",
+            *footnotes("".join(texts)),
+        ]
+        figure.supxlabel("\n".join(notes), x=0.012, ha="left", size=8.5, color=charts.GREY)
+        figure.savefig(path, metadata={"Date": None})
 
 
-def main(names):
-    """Returns the exit status."""
-    if unknown := [name for name in names if name not in CASES]:
-        sys.exit(f"unknown case {unknown[0]}; expected report, or any of {', '.join(CASES)}")
-    binaries.require(binaries.BROKER, binaries.LOADGEN)
-    if not any(Path("/sys/class/bdi").glob("*/strict_limit")):
-        sys.exit("this kernel cannot limit the dirty pages of one device; use Linux 6.2 or later")
-    for folder in (OUT, DATA):
-        folder.mkdir(parents=True, exist_ok=True)
-    if (free_gb := shutil.disk_usage(DATA).free / 1e9) < RUN_GB + 2:
-        sys.exit(f"{DATA} has {free_gb:.0f} GB free; expected {RUN_GB + 2:.0f}. Free some space, or lower RUN_GB")
-    record_setup()
-    bench.prepare(f"{sustained.RUN_SECONDS} s if saturated, of which the second half counts")
-    names = [name for name in names or CASES if Report().due_rounds(name)]
-    print("cases to run:", *names or ["none"], flush=True)
-    try:
-        status = 0 if run_part(names) else 1
-    except PartEnded:
-        status = UNFINISHED
-    finally:
-        shutil.rmtree(DATA, ignore_errors=True)
-        is_complete = published_report.write()
-    if status == UNFINISHED:
-        print(f"this part has ended after {PART_MINUTES:g} minutes; run the same command again to continue")
-    return status or int(not is_complete)
-
-
-if __name__ == "__main__":
-    exit_on_sigterm()
-    sys.exit(main(sys.argv[1:]))
+def write(folder: Path) -> bool:
+    """Writes README.md and overview.svg. Returns whether every run has a result, and no attempt has failed."""
+    report = Report(folder)
+    if "Kafka" not in report.setup or any(row["workload"] not in CASES for row in report.rows):
+        raise Failure(f"{folder} has other results than those of `published`")
+    (folder / "README.md").write_text(report.page())
+    report.draw(folder / "overview.svg")
+    caveats = [f"{case}, {name}: {it}" for case in CASES for name in CONTESTANTS for it in report.caveats(case, name)]
+    print("", report.summary(), "", *caveats, sep="\n")
+    incomplete = [case for case in CASES if not all(report.is_complete(case, name) for name in CONTESTANTS)]
+    if incomplete:
+        print("cases with a missing result or a failed attempt:", *incomplete)
+    return not incomplete

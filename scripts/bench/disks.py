@@ -1,0 +1,100 @@
+"""The disk under test: its volumes, its limit, and the pauses that it needs."""
+
+import contextlib
+import mmap
+import os
+import subprocess
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import slow_disk
+
+from .cases import Rig
+from .counters import device_number
+from .options import Options
+
+# The baseline of a general-purpose cloud volume.
+CLOUD = {"latency_us": 1000, "iops": 3000, "mb_per_s": 125}
+# The page cache that may wait for a cloud volume. By default, it would hold all that Kafka writes in a short run.
+MAX_DIRTY_MIB = 512
+PROBE_WRITERS = 8
+PROBE_WRITE_BYTES = 1 << 20
+PROBE_FILE_BYTES = 256 << 20
+MAX_PROBE_SECONDS = 3
+
+
+class Disk:
+    """The folders for the data and the journals of each node. They exist until `cleanup`."""
+
+    def __init__(self, options: Options, rig: Rig, cleanup: contextlib.ExitStack) -> None:
+        self.options = options
+        self.rig = rig
+        self.cleanup = cleanup
+        self.deleted_at = 0.0
+        if rig.volume == "cloud":
+            self.folders = [self.new_folder() for _ in range(rig.nodes)]
+        else:
+            self.folders = [self.new_folder()] * rig.nodes
+        self.journal_folders = [self.new_folder() for _ in range(rig.nodes) if rig.has_journal_volume]
+
+    def new_folder(self) -> Path:
+        """Returns an empty folder, with a new volume on it if the rig has volumes."""
+        folder = Path(self.cleanup.enter_context(tempfile.TemporaryDirectory(dir=self.options.data)))
+        image = folder / "image"
+        if self.rig.volume == "cloud":
+            gib = self.options.cloud_gib or (3 if self.rig.nodes > 1 or self.rig.has_journal_volume else 6)
+            slow_disk.serve_cloud_volume(image, self.cleanup, size_mib=gib << 10, **CLOUD)
+        elif self.rig.volume == "xfs":
+            image.touch()
+            os.truncate(image, int(self.options.max_run_gb * 1e9) >> 20 << 20)
+        if self.rig.volume:
+            slow_disk.mount_xfs(image, folder, self.cleanup)
+        return folder
+
+    def limit_dirty_pages(self, cleanup: contextlib.ExitStack) -> None:
+        """Limits the dirty pages of each cloud volume until `cleanup`."""
+        for folder in self.folders:
+            settings = Path("/sys/class/bdi", device_number(folder))
+            for name in ("strict_limit", "max_ratio_fine"):
+                cleanup.callback((settings / name).write_text, (settings / name).read_text())
+            (settings / "strict_limit").write_text("1")
+            (settings / "max_bytes").write_text(str(MAX_DIRTY_MIB << 20))
+
+    def note_deletion(self) -> None:
+        os.sync()
+        if self.rig.volume == "xfs":
+            # Otherwise only the first runs would pay for allocating the blocks of the sparse image.
+            subprocess.run(["fstrim", self.folders[0]], check=True)
+            os.sync()
+        self.deleted_at = time.monotonic()
+
+    def settle(self, warm_up_s: int = 0) -> None:
+        """Waits until the last deletion is --settle-seconds ago at the end of a warm-up."""
+        time.sleep(max(0, self.deleted_at + self.options.settle_seconds - warm_up_s - time.monotonic()))
+
+    def durable_mb_per_s(self) -> float:
+        """Measures concurrent, sequential and durable writes. Each writer starts its file again when it is full."""
+        block = mmap.mmap(-1, PROBE_WRITE_BYTES)  # aligned for direct I/O
+        block.write(os.urandom(PROBE_WRITE_BYTES))
+
+        def write(path: Path) -> int:
+            descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DIRECT | os.O_DSYNC)
+            os.posix_fallocate(descriptor, 0, PROBE_FILE_BYTES)
+            written = 0
+            while time.monotonic() < begun + min(MAX_PROBE_SECONDS, self.options.seconds / 4):
+                written += os.pwrite(descriptor, block, written % PROBE_FILE_BYTES)
+            os.close(descriptor)
+            return written
+
+        paths = [self.folders[0] / f"probe-{number}" for number in range(PROBE_WRITERS)]
+        os.sync()
+        self.settle()
+        begun = time.monotonic()
+        with ThreadPoolExecutor(PROBE_WRITERS) as pool:
+            rate = sum(pool.map(write, paths)) / (time.monotonic() - begun) / 1e6
+        for path in paths:
+            path.unlink()
+        self.note_deletion()
+        return rate

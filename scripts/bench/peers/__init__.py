@@ -1,1 +1,0 @@
-"""Implements bench-peers.sh, the comparison with Kafka, RabbitMQ, ActiveMQ and NATS JetStream."""

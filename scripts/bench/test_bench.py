@@ -1,0 +1,38 @@
+"""Tests the parts of the benchmark that need no broker."""
+
+import shutil
+
+import pytest
+from tools import ROOT
+
+from bench import cases, published
+from bench.results import Attempts
+
+pytestmark = pytest.mark.ci
+
+
+def test_the_saved_results_give_the_published_page(tmp_path):
+    [folder] = (ROOT / "bench-results").glob("*-release")
+    shutil.copytree(folder, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("README.md"))
+    assert published.write(tmp_path)
+    assert (tmp_path / "README.md").read_text() == (folder / "README.md").read_text()
+
+
+def test_case_names_parse():
+    rig = cases.Rig(nodes=3, volume="cloud", has_journal_volume=False, has_tls=True, compacts=False)
+    name = "keyed@20k+lz4+sick+cloud+tls+100p"
+    assert cases.parse(name) == cases.Case(name, "keyed", "20k", 100, "lz4", "sick", False, rig)
+    for name in [*published.CASES, *sum(cases.GROUPS.values(), [])]:
+        assert cases.parse(name).accepts("new")
+
+
+@pytest.mark.parametrize("name", ["large", "keyed@", "keyed+p", "keyed+kill+sick", "keyed+journal", "restart@1k"])
+def test_a_wrong_case_name_is_refused(name):
+    with pytest.raises(ValueError):
+        cases.parse(name)
+
+
+def test_a_void_attempt_counts_only_when_none_remains():
+    rows = [{"ok": "True", "stolen_share": share} for share in ("0.3", "0.2", "0.4")]
+    assert Attempts(rows[:2], max_attempts=3, max_stolen_share=0.1).counted() is None
+    assert Attempts(rows, max_attempts=3, max_stolen_share=0.1).counted() is rows[1]

@@ -77,7 +77,6 @@ class Reading:
             self.problems.add("skipped", f"a consumer at offset {position} got {place}")
         elif self.producer.gapless and offset < position and not self.is_in_group:
             self.problems.add("repeated", f"a consumer at offset {position} got {place}")
-        self.positions[partition] = max(position, offset + 1)
         number = self.producer.number(value)
         if number is None or (self.producer.chooses_partitions and number % self.producer.partitions != partition):
             self.problems.add("corrupt", f"{place} has {value[:40]!r}")
@@ -91,6 +90,8 @@ class Reading:
             self._last_numbers[lane] = number
         elif self.offset(number) != offset:
             self.problems.add("repeated", f"record {number} is at offset {self.offset(number)} and at {place}")
+        # Last, because another thread may look up the records before a position.
+        self.positions[partition] = max(position, offset + 1)
 
     def poll(self, consumer: Consumer) -> set[int]:
         """Takes the consumer's next records. Returns the partitions whose end it has reported."""

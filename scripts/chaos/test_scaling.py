@@ -1,50 +1,52 @@
-"""Runs the procedures of server/docs/scaling.md under load. scaling.sh describes them and sets the environment."""
+"""Runs the procedures of server/docs/scaling.md under load.
+
+Grows one node to three and then five, rebalances, decommissions a running node and a dead one, and restarts every node.
+"""
 
 import json
 import os
 import random
-import shutil
 import subprocess
-import tempfile
 import time
 import urllib.request
-from pathlib import Path
 
-from brokers import UNHEALTHY, Broker, Cluster, controller_list, exit_on_sigterm, wait_until
-from checked_load import TOPIC, Load, require
+import pytest
+from brokers import UNHEALTHY, Broker, Cluster, controller_list, free_port, wait_until
+from chaos.checked_load import TOPIC, checked_load
 from confluent_kafka import Producer
 
-BROKER, FIRST_PORT = os.environ["BROKER"], int(os.environ.get("CLUSTER_PORT", 28000))
+pytestmark = pytest.mark.ci
+
 TIMEOUT = 120
 # A second topic holds most of the bytes, in partitions of 0.5 to 4 MiB.
 ARCHIVE, ARCHIVE_PARTITIONS = "archive", 24
-STARTED = time.monotonic()
 
 
-def address(node, offset=0):
-    """Returns a node's address for clients (offset 0), other nodes (1) or HTTP (2)."""
-    return f"127.0.0.1:{FIRST_PORT + 10 * node + offset}"
+def free_addresses():
+    return {node: f"127.0.0.1:{free_port()}" for node in range(5)}
 
 
 def step(text):
-    print(f"[{time.monotonic() - STARTED:5.1f} s] {text}", flush=True)
+    print(time.strftime("%T"), text)
 
 
 class ScalingCluster(Cluster):
-    """Up to five nodes on fixed ports, which join and leave."""
+    """Up to five nodes, which join and leave."""
 
-    def __init__(self, directory):
-        super().__init__(BROKER, {node: address(node) for node in range(5)}, timeout=TIMEOUT)
+    def __init__(self, binary, directory):
+        super().__init__(binary, free_addresses(), timeout=TIMEOUT)
+        self.cluster_addresses = free_addresses()
+        self.http_addresses = free_addresses()
         self.directory = directory
 
     def start_ready(self, node, controllers):
-        command = [BROKER, "--node-id", str(node), "--data-dir", self.directory / str(node)]
-        command += ["--listen", address(node), "--http", address(node, 2)]
+        command = [self.binary, "--node-id", str(node), "--data-dir", self.directory / str(node)]
+        command += ["--listen", self.addresses[node], "--http", self.http_addresses[node]]
         cpus = sorted(os.sched_getaffinity(0))
         command += ["--cores", str(cpus[node % len(cpus)]), "--memory", "256MiB", "--journal", "32MiB"]
         if controllers:
-            command += ["--controllers", controller_list({it: address(it, 1) for it in controllers})]
-            command += ["--cluster-listen", address(node, 1)]
+            command += ["--controllers", controller_list({it: self.cluster_addresses[it] for it in controllers})]
+            command += ["--cluster-listen", self.cluster_addresses[node]]
         self.start(node, Broker(command, self.directory / f"{node}.log"))
         wait_until(f"node {node} to be ready", lambda: self.probe(node, "/ready"))
 
@@ -52,7 +54,7 @@ class ScalingCluster(Cluster):
         self.nodes[node].check_running()
         try:
             opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-            return opener.open(f"http://{address(node, 2)}{path}", timeout=5).status == 200
+            return opener.open(f"http://{self.http_addresses[node]}{path}", timeout=5).status == 200
         except OSError:
             return False
 
@@ -64,8 +66,8 @@ class ScalingCluster(Cluster):
         """Runs a command that must succeed, and shows it with its output."""
         step(f"corelog {words}")
         result = self.attempt(words, through)
-        print("".join(f"    {line}\n" for line in (result.stdout + result.stderr).splitlines()), end="", flush=True)
-        require(result.returncode == 0, f"the exit status is {result.returncode}")
+        print("".join(f"    {line}\n" for line in (result.stdout + result.stderr).splitlines()), end="")
+        assert result.returncode == 0, f"the exit status is {result.returncode}"
         return result.stdout
 
     def query(self, words):
@@ -84,11 +86,12 @@ class ScalingCluster(Cluster):
 
 def fill_archive(cluster):
     cluster.show(f"topic create {ARCHIVE} --partitions {ARCHIVE_PARTITIONS}")
-    producer, sizes = Producer({"bootstrap.servers": address(0), "enable.idempotence": True}), random.Random(1)
+    producer = Producer({"bootstrap.servers": cluster.addresses[0], "enable.idempotence": True})
+    sizes = random.Random(1)
     for partition in range(ARCHIVE_PARTITIONS):
         for _ in range(sizes.randint(8, 64)):
             producer.produce(ARCHIVE, os.urandom(64 << 10), partition=partition)
-    require(producer.flush(TIMEOUT) == 0, "the archive was not written")
+    assert producer.flush(TIMEOUT) == 0, "the archive was not written"
 
 
 def grow_to_three(cluster):
@@ -127,8 +130,8 @@ def add_node(cluster, node, rebalance):
     result = f"bytes within {deviation(held(after)):.1%} of the mean, leaders within {deviation(leaders):.1%}"
     result += f", {moved / minimum:.2f} times the minimum moved"
     step(result)
-    require(max(deviation(held(after)), deviation(leaders)) <= 0.15 and moved <= 1.3 * minimum, result)
-    require(cluster.query("cluster rebalance --dry-run")["plan"]["move_count"] == 0, "a second rebalance has moves")
+    assert max(deviation(held(after)), deviation(leaders)) <= 0.15 and moved <= 1.3 * minimum, result
+    assert cluster.query("cluster rebalance --dry-run")["plan"]["move_count"] == 0, "a second rebalance has moves"
 
 
 def placement(cluster):
@@ -150,7 +153,7 @@ def rebalance_with_killed_tool(cluster):
     finally:
         tool.kill()
         tool.wait()
-    require("running" in cluster.show("cluster moves"), "the rebalance has ended with the tool")
+    assert "running" in cluster.show("cluster moves"), "the rebalance has ended with the tool"
     cluster.show(f"cluster moves {newest()['id']} --throttle 100MiB/s --wait")
 
 
@@ -171,8 +174,8 @@ def decommission_dead(cluster):
     wait_until("the node to be down", lambda: any(map(is_down, cluster.query("cluster status")["nodes"])))
     cluster.show(f"node decommission {node} --yes")
     status = cluster.wait_until_healthy()
-    require(all(it["replicas"] == status["partitions"] for it in status["nodes"]), f"not three replicas: {status}")
-    require(cluster.voters() == cluster.running(), "the votes have not moved to the remaining nodes")
+    assert all(it["replicas"] == status["partitions"] for it in status["nodes"]), f"not three replicas: {status}"
+    assert cluster.voters() == cluster.running(), "the votes have not moved to the remaining nodes"
 
 
 def restart_each(cluster):
@@ -188,42 +191,21 @@ def restart_each(cluster):
         cluster.stop(node, TIMEOUT)
         cluster.start_ready(node, controllers=nodes)
         wait_until(f"node {node} to be in sync", lambda: cluster.probe(node, "/ready?in-sync=1"))
-        require(leads(node) == 0, "the drain has not survived the restart")
+        assert leads(node) == 0, "the drain has not survived the restart"
         cluster.show(f"node undrain {node}")
         wait_until("the leaders to return", lambda: leads(node) > 0)
 
 
-def scenario(cluster):
+def test_scaling(corelog, tmp_path, cleanup):
+    cluster = cleanup.enter_context(ScalingCluster(corelog, tmp_path))
     cluster.start_ready(0, controllers=[])
     fill_archive(cluster)
-    load = Load(cluster.bootstrap(range(5)), replicas=1)
-    wait_until("the group to consume", lambda: sum(load.consumed) > 0)
-    grow_to_three(cluster)
-    add_node(cluster, 3, rebalance)
-    add_node(cluster, 4, rebalance_with_killed_tool)
-    decommission_running(cluster)
-    decommission_dead(cluster)
-    restart_each(cluster)
-    load.finish()
+    with checked_load(cluster.bootstrap(range(5)), replicas=1):
+        grow_to_three(cluster)
+        add_node(cluster, 3, rebalance)
+        add_node(cluster, 4, rebalance_with_killed_tool)
+        decommission_running(cluster)
+        decommission_dead(cluster)
+        restart_each(cluster)
     cluster.wait_until_healthy()
     cluster.show("cluster status")
-
-
-def main():
-    exit_on_sigterm()
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    cache.mkdir(parents=True, exist_ok=True)
-    cluster = ScalingCluster(Path(tempfile.mkdtemp(prefix="corelog-scaling-", dir=cache)))
-    try:
-        scenario(cluster)
-        step("passed")
-    except BaseException:
-        cluster.print_logs()
-        raise
-    finally:
-        cluster.kill_all()
-        shutil.rmtree(cluster.directory)
-
-
-if __name__ == "__main__":
-    main()

@@ -1,4 +1,4 @@
-"""The cases of outages.sh. They use the cluster and the runner of gray.sh."""
+"""Checks real clients while replicas are missing, and across stops and restores."""
 
 import itertools
 import os
@@ -6,15 +6,17 @@ import re
 import shutil
 import subprocess
 import time
-from functools import partial
 
+import pytest
+import tools
 from brokers import Broker, Failure, eventually, wait_until
+from chaos.lab import HEALTHY, JAVA, NODES, SICK, TIMEOUT_S, Lab
+from checked_producer import CheckedProducer
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
-from counted_writes import CountedWriter
-from lab import HEALTHY, NODES, SICK, TIMEOUT_S, CountingLab
 from namespaces import WITH_PARENT, both_ways
-from run import main
+
+pytestmark = [pytest.mark.nightly, pytest.mark.root]
 
 RECORDS = 100
 PARTITIONS = 6
@@ -23,7 +25,21 @@ SLOW_JOURNAL = ["--journal-iops=50"]
 # A replica saves its high watermark within this time.
 IDLE_S = 5
 READ_TIMEOUT_S = 30
-JAVA = [*WITH_PARENT, "java", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
+
+
+@pytest.fixture(scope="module")
+def java():
+    return [*WITH_PARENT, *JAVA, "-cp", f"{tools.kafka_jars()}/*"]
+
+
+@pytest.fixture(scope="module")
+def go_readers():
+    return tools.go_program(tools.ROOT / "scripts/chaos/mirror/readers")
+
+
+@pytest.fixture
+def lab(corelog, tmp_path, isolated, cleanup):
+    return Lab(corelog, tmp_path, cleanup)
 
 
 def numbers(count, start=0):
@@ -34,8 +50,7 @@ def send(producer, topic, values, partitions=1, key=None):
     errors = []
     for partition, value in itertools.product(range(partitions), values):
         producer.produce(topic, value, key or value, partition, callback=lambda error, _: errors.append(error))
-    if producer.flush(TIMEOUT_S) or any(errors):
-        raise Failure(f"cannot write to {topic}: {[it for it in errors if it][:1]}")
+    assert not producer.flush(TIMEOUT_S) and not any(errors), f"cannot write to {topic}: {set(map(str, errors))}"
 
 
 def read(lab, topic, is_complete, partition=0, isolation="read_uncommitted"):
@@ -52,14 +67,14 @@ def read(lab, topic, is_complete, partition=0, isolation="read_uncommitted"):
     return values
 
 
-def read_with_java(lab, tool, *flags):
-    command = [*JAVA, f"org.apache.kafka.tools.consumer.{tool}", "--bootstrap-server", lab.bootstrap(), *flags]
+def read_with_java(lab, java, tool, *flags):
+    command = [*java, f"org.apache.kafka.tools.consumer.{tool}", "--bootstrap-server", lab.bootstrap(), *flags]
     command += ["--topic", "plain", "--max-messages", str(RECORDS), "--timeout-ms", str(1000 * READ_TIMEOUT_S)]
     return subprocess.run(command, capture_output=True, timeout=2 * TIMEOUT_S).stdout.split()
 
 
-def read_with_sarama(lab):
-    command = [*WITH_PARENT, os.environ["GO_READERS"], lab.addresses[1], "sarama.plain.0.read_uncommitted"]
+def read_with_sarama(lab, go_readers):
+    command = [*WITH_PARENT, go_readers, lab.addresses[1], "sarama.plain.0.read_uncommitted"]
     with Broker(command, lab.out / "sarama.log") as reader:
         found = lambda: re.findall(r"^record \S+ \d+ (\w+)$", reader.printed(), re.M)
         eventually(lambda: len(found()) == RECORDS or reader.ended(), READ_TIMEOUT_S)
@@ -89,7 +104,9 @@ def write_for_readers(lab):
     return producer
 
 
-def reads(fault, lab):
+@pytest.mark.parametrize("fault", ["failover", "restart", "uncommitted"])
+def test_reads(fault, lab, java, go_readers):
+    """Below the minimum ISR, clients read the committed records. `uncommitted` is a restart with such records."""
     lab.launch(flags=["--set=log.cleaner.backoff.ms=100", "--set=log.retention.check.interval.ms=100"])
     for topic in ("plain", "atomic", "compacted"):
         lab.create(topic, 1, [SICK], [SICK, 2])
@@ -112,33 +129,37 @@ def reads(fault, lab):
         lab.kill(2)
         lab.start(2).wait_until_started(TIMEOUT_S)
     has_all = lambda values: len(values) >= RECORDS
-    for client, values, expected in [
-        ("librdkafka", read(lab, "plain", has_all), numbers(RECORDS)),
-        ("read_committed", read(lab, "atomic", has_all, isolation="read_committed"), numbers(RECORDS, RECORDS)),
-        ("compacted", read(lab, "compacted", lambda it: b"last" in it)[-1:], [b"last"]),
-        ("Java", read_with_java(lab, "ConsoleConsumer", "--group", "readers", "--from-beginning"), numbers(RECORDS)),
-        ("share group", read_with_java(lab, "ConsoleShareConsumer", "--group", "workers"), numbers(RECORDS)),
-        # Sarama first asks for the latest offset, which such a leader cannot report.
-        *([] if fault == "uncommitted" else [("Sarama", read_with_sarama(lab), numbers(RECORDS))]),
-    ]:
-        lab.report(f"{client} read {len(values)} of {len(expected)}", values == expected)
+    committed = numbers(RECORDS)
+    assert read(lab, "plain", has_all) == committed
+    assert read(lab, "atomic", has_all, isolation="read_committed") == numbers(RECORDS, RECORDS)
+    assert read(lab, "compacted", lambda it: b"last" in it)[-1:] == [b"last"]
+    assert read_with_java(lab, java, "ConsoleConsumer", "--group", "readers", "--from-beginning") == committed
+    assert read_with_java(lab, java, "ConsoleShareConsumer", "--group", "workers") == committed
+    # Sarama first asks for the latest offset, which a leader with uncommitted records cannot report.
+    if fault != "uncommitted":
+        assert read_with_sarama(lab, go_readers) == committed
+    lab.verify()
 
 
-def cut_link(lab):
+def test_cut_link(lab):
+    """With Kafka's lag time, a leader is drained while its first follower is cut off."""
     lab.launch(flags=["--set=replica.lag.time.max.ms=30000"])
     lab.place_controller([2])
-    lab.add_writer(CountedWriter, "acks-1", [SICK, *HEALTHY], partitions=1, settings={"acks": 1}, per_second=100)
+    lab.add_writer("acks-1", [SICK, *HEALTHY], partitions=1, settings={"acks": 1}, per_second=100)
     with lab.network.dropping(both_ways(SICK, [1])):
         time.sleep(2)
         began = time.monotonic()
         lab.run(f"node drain {SICK} --yes", through=[2])
-        lab.report(f"the drain took {time.monotonic() - began:.1f} s")
+        print(f"the drain took {time.monotonic() - began:.1f} s")
+    lab.verify()
 
 
-def restore(order, lab):
+@pytest.mark.parametrize("order", list(itertools.permutations(NODES)), ids=lambda it: "".join(map(str, it)))
+def test_restore(order, lab):
+    """The nodes are copied in this order, and restored as server/docs/troubleshooting.md says."""
     lab.launch()
     lab.create("orders", PARTITIONS, NODES)
-    data = lambda node: lab.out / "data" / str(node)
+    data = lambda node: lab.data / str(node)
     written = 0
     for node, count in zip(order, (RECORDS, 10, 10), strict=True):
         wait_until("full ISRs", lab.is_in_sync, TIMEOUT_S)
@@ -165,12 +186,13 @@ def restore(order, lab):
         wait_until("the vote", lambda: lab.run(f"cluster add-controller {node}"), TIMEOUT_S, 0.5, ignoring=Failure)
     wait_until("full ISRs", lab.is_in_sync, TIMEOUT_S)
     found = [read(lab, "orders", lambda it: len(it) >= written, partition) for partition in range(PARTITIONS)]
-    lab.report(f"the partitions have {[len(it) for it in found]} records", found == [numbers(written)] * PARTITIONS)
+    assert found == [numbers(written)] * PARTITIONS
+    lab.verify()
 
 
 def start_writers(lab, replicas):
-    lab.add_writer(CountedWriter, "acks-all", replicas, per_second=200)
-    lab.add_writer(CountedWriter, "acks-1", replicas, settings={"acks": 1}, per_second=200)
+    lab.add_writer("acks-all", replicas, per_second=200)
+    lab.add_writer("acks-1", replicas, settings={"acks": 1}, per_second=200)
 
 
 def start_in_turn(lab, nodes, interval_s):
@@ -183,7 +205,7 @@ def start_in_turn(lab, nodes, interval_s):
     time.sleep(2)
 
 
-def stops_in_turn(lab):
+def in_turn(lab):
     lab.launch()
     start_writers(lab, [SICK, *HEALTHY])
     for node in NODES:
@@ -192,7 +214,7 @@ def stops_in_turn(lab):
     start_in_turn(lab, NODES, 4)
 
 
-def stops_at_once(lab):
+def at_once(lab):
     lab.launch(flags=SLOW_JOURNAL)
     start_writers(lab, NODES)
     for _ in range(3):
@@ -211,7 +233,7 @@ def rolling(lab):
 
 
 def single(lab):
-    command = [*WITH_PARENT, *lab.network.prefix(1), lab.binary, "--data-dir", lab.mount_data() / "1", "--insecure"]
+    command = [*WITH_PARENT, *lab.network.prefix(1), lab.binary, "--data-dir", lab.data / "1", "--insecure"]
     command += ["--listen", lab.addresses[1], "--cores", min(os.sched_getaffinity(0)), "--memory=256MiB", *SLOW_JOURNAL]
     lab.cleanup.callback(lab.kill_all)
     lab.start(1, Broker(command, lab.out / "node-1.log")).wait_until_started(TIMEOUT_S)
@@ -221,19 +243,27 @@ def single(lab):
         lab.restart(1)
 
 
-class TwoTopicWriter(CountedWriter):
+@pytest.mark.parametrize("stops", [in_turn, at_once, rolling, single], ids=lambda it: it.__name__.replace("_", "-"))
+def test_stops(stops, lab):
+    """Producers without idempotence lose and repeat nothing. `rolling` restarts the nodes at the minimum ISR."""
+    stops(lab)
+    lab.verify()
+
+
+class TwoTopicWriter(CheckedProducer):
     """Also writes large records to the topic `moving`, on the same connection."""
 
     def send(self, number):
-        self.producer.produce("moving", bytes(2000), partition=0)
+        self.producers[0].produce("moving", bytes(2000), partition=0)
         super().send(number)
 
 
-def short_timeout(lab):
+def test_short_timeout(lab):
+    """A slow handover makes a producer with a timeout of two seconds repeat no record of another topic."""
     lab.launch()
     lab.create("moving", 1, [SICK], [SICK, 2])
     settings = {"acks": 1, "request.timeout.ms": 2000, "socket.timeout.ms": 2000}
-    lab.add_writer(TwoTopicWriter, "staying", [SICK], partitions=1, settings=settings, per_second=100)
+    lab.add_writer("staying", [SICK], partitions=1, settings=settings, kind=TwoTopicWriter, per_second=100)
     lab.place_controller([1, SICK])
     with lab.network.narrow_downlink(2, 0.6):
         time.sleep(3)
@@ -243,20 +273,5 @@ def short_timeout(lab):
         has_moved = lambda: lab.holds_everywhere(lambda it: it["LeaderId"] == 2, ["moving"])
         wait_until("the handover", has_moved, TIMEOUT_S)
         duration_s = time.monotonic() - began
-        lab.report(f"the handover took {duration_s:.1f} s", duration_s > 2)
-
-
-ORDERS = {"".join(map(str, order)): order for order in itertools.permutations(NODES)}
-CASES = {
-    **{f"reads:{fault}": partial(reads, fault) for fault in ("failover", "restart", "uncommitted")},
-    "cut-link": cut_link,
-    **{f"restore:{name}": partial(restore, order) for name, order in ORDERS.items()},
-    "stops:in-turn": stops_in_turn,
-    "stops:at-once": stops_at_once,
-    "stops:rolling": rolling,
-    "stops:single": single,
-    "short-timeout": short_timeout,
-}
-
-if __name__ == "__main__":
-    main("outages", CASES, CountingLab)
+        assert duration_s > 2, "the handover was too fast to test the timeout"
+    lab.verify()

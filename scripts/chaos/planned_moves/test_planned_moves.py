@@ -1,4 +1,4 @@
-"""The cases of planned-moves.sh. They use the cluster and the runner of gray.sh."""
+"""A planned move of a leader or a follower loses, repeats and fails no record, and forces no election."""
 
 import json
 import os
@@ -6,41 +6,47 @@ import re
 import subprocess
 import threading
 import time
-from functools import partial
+from pathlib import Path
 
+import pytest
+import tools
 import wire
-from brokers import Failure, wait_until
-from counted_writes import CountedWriter
-from lab import HEALTHY, NODES, PORT, SICK, TIMEOUT_S, CountingLab
+from brokers import wait_until
+from chaos.lab import HEALTHY, JAVA, NODES, PORT, SICK, TIMEOUT_S, Lab
+from checked_producer import IDEMPOTENT, CheckedProducer
 from namespaces import WITH_PARENT, address
-from run import main
 from slow_nodes import paused
 
+pytestmark = [pytest.mark.nightly, pytest.mark.root]
+
+HERE = Path(__file__).parent
 MOVES = 20
 # Lets the clients find the new leaders between two moves.
 MOVE_INTERVAL_S = 1
 # The followers fall behind for this long before a drain or a shutdown. A degradation takes longer.
 BACKLOG_S = 6
-PROGRAMS = {name: [f"{os.environ['WRITERS']}/{name}"] for name in ("franz-go", "sarama")}
-PROGRAMS["java"] = ["java", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "Writer"]
 WAITING = r"The handover of acks-1-\d from node 3 to node [12] waits for nodes? [12].* to copy the last records"
 ACCEPT = 1
 
 
-class ProgramWriter(CountedWriter):
-    """Writes through the program that has the topic's name. Its arguments are the bootstrap servers and the topic.
+class ProgramWriter(CheckedProducer):
+    """Writes through a program, whose arguments are the bootstrap servers and the topic.
 
     The program sends each input line as a key and a value. After the delivery, it prints the line and any error.
     """
 
-    def __init__(self, *arguments, log):
-        super().__init__(*arguments, per_second=200)
-        self.log = log
+    chooses_partitions = False
+
+    def __init__(self, *arguments, program, lab, **options):
+        super().__init__(*arguments, per_second=200, record_bytes=[0], **options)
+        self.program = program
+        self.lab = lab
 
     def open(self):
-        command = [*WITH_PARENT, *PROGRAMS[self.topic], self.connection["bootstrap.servers"], self.topic]
-        with self.log.open("w") as log:
+        command = [*WITH_PARENT, *self.program, self.connection["bootstrap.servers"], self.topic]
+        with (self.lab.out / f"{self.topic}.log").open("w") as log:
             self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log)
+        self.lab.cleanup.callback(self.process.kill)
         self.receiver = threading.Thread(target=self.receive, daemon=True)
         self.receiver.start()
 
@@ -50,27 +56,27 @@ class ProgramWriter(CountedWriter):
     def receive(self):
         for line in self.process.stdout:
             number, _, error = line.decode().strip().partition(" ")
-            self.on_delivery(int(number), error)
+            self.on_answer(int(number), error)
 
     def flush(self):
         self.process.stdin.close()
         self.receiver.join(TIMEOUT_S)
 
 
-class RefusedWriter(CountedWriter):
-    """Also sends about five records per second that are too large for the topic `small`."""
+class RefusedWriter(CheckedProducer):
+    """Also sends about five records per second that are too large for the topic `small`. Each raises the epoch."""
 
     def send(self, number):
         super().send(number)
         if number % (self.per_second // 5) == 0:
-            self.producer.produce("small", bytes(2000), callback=self.on_refusal)
+            self.producers[0].produce("small", bytes(2000), callback=self.on_refusal)
 
     def on_refusal(self, error, _message):
         if not error:
-            self.errors.append("the broker has accepted a record that is too large")
+            self.problems.add("error", "the broker has accepted a record that is too large")
 
 
-class MovesLab(CountingLab):
+class MovesLab(Lab):
     """Its topics share one assignment, and move together."""
 
     def reassign(self, replicas):
@@ -94,17 +100,38 @@ class MovesLab(CountingLab):
 
     def verify(self):
         super().verify()
-        if forced := sum(sum(self.forced_elections(node)) for node in self.running()):
-            raise Failure(f"{forced:.0f} elections were forced")
+        assert sum(sum(self.forced_elections(node)) for node in self.running()) == 0
 
 
-def paused_follower(lab):
+@pytest.fixture(scope="module", autouse=True)
+def packages():
+    tools.debian("curl:curl")
+
+
+@pytest.fixture(scope="module")
+def programs():
+    """The Go modules of the mirror's checks provide the versions of the clients."""
+    return {
+        "franz-go": [tools.go_program(HERE.parent / "mirror/franz", HERE / "franz.go")],
+        "sarama": [tools.go_program(HERE.parent / "mirror/readers", HERE / "sarama.go")],
+        "java": [*JAVA, "-cp", tools.java_class_path(tools.kafka_jars(), HERE / "Writer.java"), "Writer"],
+    }
+
+
+@pytest.fixture
+def lab(corelog, tmp_path, isolated, cleanup):
+    return MovesLab(corelog, tmp_path, cleanup)
+
+
+def test_paused_follower(lab):
+    """A reassignment removes a paused follower while acks=all records wait for it."""
     lab.launch()
     lab.place_controller(HEALTHY)
-    lab.add_writer(CountedWriter, "librdkafka", NODES, partitions=1)
+    lab.add_writer("librdkafka", NODES, partitions=1)
     with paused(lab.nodes[SICK].process):
         time.sleep(0.2)
         lab.reassign([1, 2])
+    lab.verify()
 
 
 class ShareMember:
@@ -123,8 +150,7 @@ class ShareMember:
     def request(self, name, partition, **fields):
         topics = [{"TopicId": self.topic_id, "Partitions": [partition]}]
         response = self.client.request(name, 1, self.session | fields | {"Topics": topics})
-        if response["ErrorCode"]:
-            raise Failure(f"{name} has failed: {response}")
+        assert not response["ErrorCode"], f"{name} has failed: {response}"
         self.session["ShareSessionEpoch"] += 1
         return [it for topic in response["Responses"] for it in topic["Partitions"]]
 
@@ -139,7 +165,8 @@ class ShareMember:
         return self.request("ShareAcknowledge", {"AcknowledgementBatches": [batch]})[0]["ErrorCode"]
 
 
-def share_locks(lab):
+def test_share_locks(lab):
+    """A member of a share group keeps its five records while a follower moves."""
     lab.launch()
     lab.create("jobs", 1, [1], [1, 2])
     earliest = {"Name": "share.auto.offset.reset", "Value": "earliest"}
@@ -150,21 +177,17 @@ def share_locks(lab):
     second = ShareMember("second")
     held = wait_until("the first member's records", first.acquire, TIMEOUT_S)
     lab.reassign([1, 3])
-    repeated = sum(second.acquire() for _ in range(4))
-    error = first.accept(held)
-    lab.report(f"{held} held, {repeated} repeated, acceptance with error code {error}", not (repeated or error))
+    assert sum(second.acquire() for _ in range(4)) == 0
+    assert first.accept(held) == wire.NONE
+    lab.verify()
 
 
-def narrow(move, lab):
-    lab.launch()
-    lab.place_controller(HEALTHY)
-    options = {"settings": {"acks": 1}, "per_second": 50, "record_bytes": 2000}
-    lab.add_writer(CountedWriter, "acks-1", [SICK, *HEALTHY], partitions=2, **options)
-    with lab.network.narrow_uplink(SICK, 1):
-        time.sleep(BACKLOG_S)
-        move(lab)
-        lab.wait_for("new leaders", lambda it: it["LeaderId"] in HEALTHY)
-        time.sleep(MOVE_INTERVAL_S)
+def degradation(lab):
+    """The controller moves the leaders by itself."""
+
+
+def shutdown(lab):
+    lab.stop(SICK, TIMEOUT_S)
 
 
 def drain(lab):
@@ -177,54 +200,58 @@ def drain(lab):
         return lab.holds_everywhere(lambda it: it["LeaderId"] != SICK)
 
     wait_until("the end of the drain", has_moved, TIMEOUT_S, 0.3)
-    lab.report("explain names the handover", any(re.match(WAITING, it) for it in summaries))
-    lab.report("forced elections have a counter", bool(lab.forced_elections(HEALTHY[0])))
+    assert any(re.match(WAITING, it) for it in summaries), f"explain does not name the handover: {summaries}"
+    assert lab.forced_elections(HEALTHY[0]), "forced elections have no counter"
 
 
-def start_clients(lab, replicas):
+@pytest.mark.parametrize("move", [degradation, drain, shutdown])
+def test_narrow(move, lab):
+    """A leader receives 100 kB/s with acks=1, and its uplink has 1 Mbit/s."""
+    lab.launch()
+    lab.place_controller(HEALTHY)
+    options = {"settings": {"acks": 1}, "per_second": 50, "record_bytes": [2000]}
+    lab.add_writer("acks-1", [SICK, *HEALTHY], partitions=2, **options)
+    with lab.network.narrow_uplink(SICK, 1):
+        time.sleep(BACKLOG_S)
+        move(lab)
+        lab.wait_for("new leaders", lambda it: it["LeaderId"] in HEALTHY)
+        time.sleep(MOVE_INTERVAL_S)
+    lab.verify()
+
+
+def start_clients(lab, programs, replicas):
+    """All clients have their default settings, except for the one that keeps raising its epoch."""
     lab.launch()
     lab.run("topic create small --replicas 3 --config max.message.bytes=1000")
-    for name in PROGRAMS:
-        lab.add_writer(ProgramWriter, name, replicas, log=lab.out / f"{name}.log")
-    lab.add_writer(CountedWriter, "librdkafka", replicas)
-    lab.add_writer(RefusedWriter, "idempotent", replicas, settings={"enable.idempotence": True})
+    for name, program in programs.items():
+        lab.add_writer(name, replicas, kind=ProgramWriter, program=program, lab=lab)
+    lab.add_writer("librdkafka", replicas)
+    lab.add_writer("idempotent", replicas, settings=IDEMPOTENT, kind=RefusedWriter)
 
 
-def follower_moves(lab):
-    start_clients(lab, [1, 2])
-    for move in range(MOVES):
+def test_clients_follower_moves(lab, programs, count):
+    start_clients(lab, programs, [1, 2])
+    for move in range(count or MOVES):
         lab.reassign([1, 3 - move % 2])
         time.sleep(MOVE_INTERVAL_S)
+    lab.verify()
 
 
-def elections(lab):
-    start_clients(lab, NODES)
-    for move in range(1, MOVES + 1):
-        lab.elect(NODES[move % len(NODES)])
+def test_clients_elections(lab, programs, count):
+    start_clients(lab, programs, NODES)
+    for move in range(count or MOVES):
+        lab.elect(NODES[(move + 1) % len(NODES)])
         time.sleep(MOVE_INTERVAL_S)
+    lab.verify()
 
 
-def restarts(lab):
+def test_clients_restarts(lab, programs):
     """Each node leads all partitions when it stops."""
-    start_clients(lab, NODES)
+    start_clients(lab, programs, NODES)
     for node in 3 * NODES:
         lab.elect(node)
         time.sleep(MOVE_INTERVAL_S)
         lab.note(f"restart node {node}")
         lab.restart(node)
         time.sleep(MOVE_INTERVAL_S)
-
-
-CASES = {
-    "paused-follower": paused_follower,
-    "share-locks": share_locks,
-    "narrow:degradation": partial(narrow, lambda lab: None),
-    "narrow:drain": partial(narrow, drain),
-    "narrow:shutdown": partial(narrow, lambda lab: lab.stop(SICK, TIMEOUT_S)),
-    "clients:follower-moves": follower_moves,
-    "clients:elections": elections,
-    "clients:restarts": restarts,
-}
-
-if __name__ == "__main__":
-    main("planned-moves", CASES, MovesLab)
+    lab.verify()

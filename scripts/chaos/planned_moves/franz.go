@@ -1,4 +1,4 @@
-// A franz-go producer with default settings. ProgramWriter in moves.py describes the input and the output.
+// A franz-go producer with default settings. test_planned_moves.py describes the input and the output.
 package main
 
 import (

@@ -5,7 +5,7 @@ import org.apache.kafka.clients.producer.KafkaProducer;
 import org.apache.kafka.clients.producer.ProducerRecord;
 import org.apache.kafka.common.serialization.StringSerializer;
 
-/** A Java producer with default settings. ProgramWriter in moves.py describes the input and the output. */
+/** A Java producer with default settings. test_planned_moves.py describes the input and the output. */
 public class Writer {
     public static void main(String[] arguments) {
         Map<String, Object> settings = Map.of("bootstrap.servers", arguments[0]);

@@ -1,4 +1,8 @@
-"""The cases of storms.sh, which describes them and sets the environment."""
+"""Many connections at once must not disturb the quorum of three nodes.
+
+Each case has its own network namespace, whose TCP counters show the connection attempts and the overflows of the accept
+queues. --count sets the shards of each node in `links`, and the number of clients in `clients`.
+"""
 
 import contextlib
 import json
@@ -9,17 +13,15 @@ import socket
 import ssl
 import struct
 import subprocess
-import sys
-import tempfile
 import time
 import urllib.request
 from pathlib import Path
 
-from brokers import UNHEALTHY, Broker, Cluster, Failure, controller_list, exit_on_sigterm, wait_until
+import pytest
+from brokers import UNHEALTHY, Broker, Cluster, Failure, controller_list, wait_until
 
-BROKER = os.environ["BROKER"]
-SHARDS = int(os.environ.get("SHARDS", 40))
-CLIENTS = int(os.environ.get("CLIENTS", 5000))
+pytestmark = [pytest.mark.nightly, pytest.mark.root, pytest.mark.measuring, pytest.mark.usefixtures("isolated")]
+
 NODES = (1, 2, 3)
 MAX_LINKS_PER_SHARD_AND_PEER = 4
 QUORUM_LINKS_PER_PEER = 3
@@ -30,12 +32,6 @@ API_VERSIONS = struct.pack(">ihhih", 10, 18, 0, 1, -1)
 def port(node, offset=0):
     """Returns a node's port for clients (offset 0), other nodes (1), HTTP (2) or TLS clients (3)."""
     return 9000 + 10 * node + offset
-
-
-def require(condition, text):
-    print(f"  {'ok    ' if condition else 'FAILED'} {text}")
-    if not condition:
-        raise Failure(text)
 
 
 def tcp_counter(name):
@@ -50,14 +46,14 @@ def incoming_links(node):
 
 
 class StormCluster(Cluster):
-    def __init__(self, directory, shards, flags):
-        super().__init__(BROKER, {node: f"127.0.0.1:{port(node)}" for node in NODES})
+    def __init__(self, binary, directory, shards, flags):
+        super().__init__(binary, {node: f"127.0.0.1:{port(node)}" for node in NODES})
         cpus = sorted(os.sched_getaffinity(0))
         secret = directory / "secret"
         secret.touch(0o600)
         secret.write_text(secrets.token_hex(32))
         for node in NODES:
-            command = [BROKER, "--node-id", node, "--data-dir", directory / str(node), "--cluster-secret", secret]
+            command = [binary, "--node-id", node, "--data-dir", directory / str(node), "--cluster-secret", secret]
             command += ["--listen", self.addresses[node], "--http", f"127.0.0.1:{port(node, 2)}"]
             command += ["--controllers", controller_list({it: f"127.0.0.1:{port(it, 1)}" for it in NODES})]
             command += ["--cores", ",".join(str(cpus[shard % len(cpus)]) for shard in range(shards))]
@@ -85,17 +81,19 @@ class StormCluster(Cluster):
         return status["controller"], status["controller_epoch"]
 
 
-def links(directory):
-    with StormCluster(directory, SHARDS, lambda _: []) as cluster:
+def test_links(corelog, tmp_path, count):
+    """With a cluster secret and many shards on this machine's CPUs, topics are created, and a node is restarted."""
+    shards = count or 40
+    with StormCluster(corelog, tmp_path, shards, lambda _: []) as cluster:
         cluster.wait_until_started()
         cluster.wait_until_healthy()
         controller = cluster.controller()
         for topic in ("first", "second"):
-            cluster.run(f"topic create {topic} --partitions {15 * SHARDS} --replicas 3")
+            cluster.run(f"topic create {topic} --partitions {15 * shards} --replicas 3")
         cluster.wait_until_healthy()
-        count = max(map(incoming_links, NODES))
-        limit = 2 * (MAX_LINKS_PER_SHARD_AND_PEER * SHARDS + QUORUM_LINKS_PER_PEER)
-        require(2 * SHARDS <= count <= limit, f"{count} links into a node, of at most {limit}")
+        links = max(map(incoming_links, NODES))
+        limit = 2 * (MAX_LINKS_PER_SHARD_AND_PEER * shards + QUORUM_LINKS_PER_PEER)
+        assert 2 * shards <= links <= limit, f"{links} links into a node, of at most {limit}"
         victim = next(node for node in NODES if node != controller[0])
         cluster.kill(victim)
         # The failover opens new links between the other nodes.
@@ -106,10 +104,10 @@ def links(directory):
         cluster.run("cluster elect")
         cluster.wait_until_healthy()
         attempts = tcp_counter("ActiveOpens") - before
-        limit = MAX_ATTEMPTS_PER_LINK * 2 * count
-        require(attempts <= limit, f"{attempts} connection attempts since the restart, of at most {limit}")
-        require(tcp_counter("ListenOverflows") == 0, "no accept queue overflowed")
-        require(cluster.controller() == controller, "no election")
+        limit = MAX_ATTEMPTS_PER_LINK * 2 * links
+        assert attempts <= limit, f"{attempts} connection attempts since the restart, of at most {limit}"
+        assert tcp_counter("ListenOverflows") == 0, "an accept queue has overflowed"
+        assert cluster.controller() == controller, "there was an election"
 
 
 class TlsClient:
@@ -146,23 +144,25 @@ class TlsClient:
             return False
 
 
-def connect_all(context):
+def connect_all(context, clients):
     """Begins every TLS handshake before it completes the first. Returns the number of clients that were served."""
-    everyone = [TlsClient(context, number) for number in range(CLIENTS)]
+    everyone = [TlsClient(context, number) for number in range(clients)]
     with contextlib.ExitStack() as stack:
         for client in everyone:
             client.connect(stack)
         # This single thread may be too slow for the brokers' timeout. Real clients then try again.
         late = [number for number, client in enumerate(everyone) if not client.is_served()]
-        return CLIENTS - sum(not TlsClient(context, number).connect(stack).is_served() for number in late)
+        return clients - sum(not TlsClient(context, number).connect(stack).is_served() for number in late)
 
 
-def clients(directory):
-    subprocess.run([BROKER, "cert", directory, "--node", "127.0.0.1"], check=True, capture_output=True)
-    certificate = directory / "node-127.0.0.1.pem"
-    context = ssl.create_default_context(cafile=directory / "ca.pem")
+def test_clients(corelog, tmp_path, count):
+    """Thousands of TLS clients connect at once, three times."""
+    clients = count or 5000
+    subprocess.run([corelog, "cert", tmp_path, "--node", "127.0.0.1"], check=True, capture_output=True)
+    certificate = tmp_path / "node-127.0.0.1.pem"
+    context = ssl.create_default_context(cafile=tmp_path / "ca.pem")
     flags = lambda node: ["--listen", f"SSL://127.0.0.1:{port(node, 3)}", "--tls-cert", certificate]
-    with StormCluster(directory, 2, flags) as cluster:
+    with StormCluster(corelog, tmp_path, 2, flags) as cluster:
         cluster.wait_until_started()
         cluster.run("topic create busy --partitions 12 --replicas 3")
         cluster.wait_until_healthy()
@@ -174,32 +174,11 @@ def clients(directory):
         try:
             for _ in range(3):
                 began = time.monotonic()
-                served = connect_all(context)
-                require(served == CLIENTS, f"{served} of {CLIENTS} clients served in {time.monotonic() - began:.1f} s")
+                assert connect_all(context, clients) == clients
+                print(f"{clients} clients served in {time.monotonic() - began:.1f} s")
         finally:
             source.kill()
-        require(producer.wait(60) == 0, "the producer saw no error")
-        require(tcp_counter("ListenOverflows") == overflows, "no accept queue overflowed")
-        require(cluster.total("corelog_isr_shrinks_total") == 0, "no ISR change")
-        require(cluster.controller() == controller, "no election")
-
-
-def main():
-    exit_on_sigterm()
-    subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
-    cases = {"links": links, "clients": clients}
-    for name in sys.argv[1:] or cases:
-        if name not in cases:
-            sys.exit(f"unknown case '{name}'; expected one of: {', '.join(cases)}")
-        print(name)
-        with tempfile.TemporaryDirectory(prefix="corelog-storms-") as directory:
-            try:
-                cases[name](Path(directory))
-            except Failure as failure:
-                for log in sorted(Path(directory).glob("*.log")):
-                    print(f"--- {log.name}", *log.read_text(errors="replace").splitlines()[-15:], sep="\n")
-                sys.exit(f"{name} failed: {failure}")
-
-
-if __name__ == "__main__":
-    main()
+        assert producer.wait(60) == 0, "the producer has failed"
+        assert tcp_counter("ListenOverflows") == overflows, "an accept queue has overflowed"
+        assert cluster.total("corelog_isr_shrinks_total") == 0, "an ISR has shrunk"
+        assert cluster.controller() == controller, "there was an election"

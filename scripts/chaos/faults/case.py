@@ -1,223 +1,188 @@
-"""Test fixture for fault cases: broker processes, checks, and the rules common to all cases.
+"""The brokers and the common rules of the cases with abusive clients, exhausted resources and corrupt files.
 
-A case calls `check` for each of its own rules. `finish` adds the common ones: no broker crashes, exceeds its memory
-limit or starts too slowly.
+In addition to its own rules, every case requires that:
+  - the broker does not crash, and its peak RSS is at most 1.1 x --memory + 32 MiB
+  - startup takes at most 2 s, unless the case starves the disk
+  - small requests of unrelated clients take at most 1 s, and their groups keep working (others.py)
+
+The time limits assume two idle cores, so a case that misses only a time limit gets a second attempt. A case needs up to
+3 GB of disk space. The message of an assertion states the rule that must hold.
 """
 
-import ctypes
+import contextlib
+import dataclasses
+import functools
+import inspect
 import os
-import pathlib
-import resource
 import shutil
-import signal
 import subprocess
-import tempfile
 import threading
 import time
+import warnings
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import Any
 
+import pytest
+import tools
 from brokers import Broker, eventually, free_port, wait_until
-from others import Others
+from chaos.faults.others import Others
+from namespaces import WITH_PARENT
 from wire import Client
 
-# Limits that apply to every case.
-MEMORY_FACTOR, MEMORY_SLACK_MIB = 1.1, 32
-START_SECONDS = 2.0
-WAIT_SECONDS = 1.0
-
-LONG = os.environ.get("LONG") == "1"
+MEMORY_FACTOR = 1.1
+MEMORY_SLACK_MIB = 32
+MAX_START_S = 2.0
 CORES = ",".join(str(core) for core in sorted(os.sched_getaffinity(0))[:2])
+# The marks of a case's long version. Select it after a change of the code that the case stresses.
+LONG = [pytest.mark.manual, pytest.mark.timeout(2400)]
 
 
-class Ended(Exception):
-    """The case cannot continue. A failed check gives the reason."""
-
-
-class OutOfTime(Exception):
-    """The case exceeded its time limit."""
-
-
-class Skipped(Exception):
-    """The case cannot run on this machine."""
-
-
-class Case:
-    def __init__(self, name, binary):
-        self.name, self.binary = name, binary
-        self.work = pathlib.Path(tempfile.mkdtemp(prefix="corelog-faults-"))
-        self.brokers, self.clients, self.measurements, self.broken = [], [], [], []
-        self.starts, self.undo = [], []
-        self.only_timing = True
-        threading.Thread(target=self.watch, daemon=True).start()
-
-    def watch(self):
-        """Samples peak memory periodically, because it cannot be read after a broker exits."""
-        while True:
-            for broker in list(self.brokers):
-                broker.watermark()
-            time.sleep(0.2)
-
-    def note(self, metric):
-        self.measurements.append(metric)
-
-    def check(self, rule, holds, metric="", *, otherwise="", timing=False):
-        """Records a rule's result. `otherwise` is printed on failure. `timing` gives the rule a second attempt."""
-        if not holds:
-            why = ", ".join(filter(None, (metric, otherwise)))
-            self.broken.append(f"{rule} ({why})" if why else rule)
-            self.only_timing &= timing
-        elif metric:
-            self.note(metric)
-
-    def start(self, memory=256, journal=64, *, data=None, timed=True, must=True, wait=30, **more):
-        """Starts a broker; memory and journal are in MiB. `timed` checks the startup time. `must` aborts the case on
-        failure."""
-        broker = CaseBroker(self, data or self.work / "data", memory, journal, wait=wait, **more)
-        self.brokers.append(broker)
-        if not broker.ready and must:
-            how = (
-                broker.ending()
-                if broker.ended()
-                else f"not listening after {wait} s; last message: {broker.last_message()}"
-            )
-            self.check("the broker starts", False, how)
-            broker.abandoned = True
-            raise Ended
-        if broker.ready and timed:
-            self.starts.append(broker.start_seconds)
-        return broker
-
-    def again(self, broker, **changes):
-        """Starts a broker again with the same data and flags, except for `changes`."""
-        return self.start(**{**broker.how, **changes})
-
-    def client(self, broker, **how):
-        client = Client(broker.port, **how)
-        self.clients.append(client)
-        return client
-
-    def others(self, broker, **how):
-        """Returns unrelated clients, which the fault must not affect."""
-        return Others(self, broker.port, **how)
-
-    def finish(self):
-        for broker in self.brokers:
-            if not broker.abandoned:
-                broker.kill()
-        if self.starts:
-            self.check(
-                "startup takes at most 2 s",
-                max(self.starts) <= START_SECONDS,
-                f"start {max(self.starts):.2f} s",
-                timing=True,
-            )
-        worst = max(self.brokers, key=lambda broker: broker.peak / broker.bound, default=None)
-        if worst:
-            self.check(
-                "memory stays within 1.1 x --memory + 32 MiB",
-                worst.peak <= worst.bound,
-                f"peak {worst.peak:.0f} of {worst.bound:.0f} MiB",
-            )
-        died = [broker.died for broker in self.brokers if broker.died]
-        self.check("the broker does not crash", not died, otherwise="; ".join(died[:1]))
-
-    def clean_up(self):
-        for broker in self.brokers:
-            broker.kill()
-        for step in reversed(self.undo):
-            step()
-        shutil.rmtree(self.work, ignore_errors=True)
-
-    def disk(self, size):
-        """Creates an ext4 filesystem on a loop device and returns its mount point."""
-        if os.geteuid() != 0:
-            raise Skipped("loop devices need root")
-        image, mount = self.work / "image", self.work / "disk"
-        mount.mkdir()
-        try:
-            sh("truncate", "-s", size, image)
-            sh("mkfs.ext4", "-q", "-F", "-m", "0", image)
-            device = sh("losetup", "-f", "--show", image)
-            self.undo.append(lambda: sh("losetup", "-d", device))
-            sh("mount", device, mount)
-            self.undo.append(lambda: unmount(mount))
-        except (OSError, subprocess.CalledProcessError) as error:
-            raise Skipped(f"there is no loop device: {error}") from error
-        return mount
+@dataclasses.dataclass
+class Setup:
+    data: Path
+    # Both in MiB. Without a journal size, the broker chooses one.
+    memory: int = 256
+    journal: int | None = 64
+    cores: str = CORES
+    flags: Sequence[str] = ()
+    settings: Sequence[str] = ()
+    # The soft and the hard limit.
+    descriptors: tuple[int, int] | None = None
 
 
 class CaseBroker(Broker):
-    """A broker that starts at once, and records its peak memory and whether it has crashed."""
+    """A broker that records its peak memory, and whether it has crashed."""
 
-    def __init__(self, case, data, memory, journal, *, wait, flags=(), descriptors=None, cores=None, settings=()):
-        self.how = dict(
-            memory=memory,
-            journal=journal,
-            data=data,
-            flags=flags,
-            descriptors=descriptors,
-            cores=cores,
-            settings=settings,
-        )
-        self.bound = MEMORY_FACTOR * memory + MEMORY_SLACK_MIB
-        self.data, self.port, self.peak, self.died, self.abandoned = data, free_port(), 0.0, None, False
-        command = [case.binary, "serve", "--data-dir", data, "--listen", f"127.0.0.1:{self.port}"]
-        command += ["--cores", cores or CORES, "--memory", f"{memory}MiB"]
-        command += ["--journal", f"{journal}MiB"] if journal else []
-        for setting in ("group.initial.rebalance.delay.ms=0", *settings):
+    def __init__(self, binary: str, setup: Setup, log: Path) -> None:
+        self.setup = setup
+        self.data = setup.data
+        self.port = free_port()
+        self.max_mib = MEMORY_FACTOR * setup.memory + MEMORY_SLACK_MIB
+        self.peak_mib = 0.0
+        self.crash: str | None = None
+        self.is_abandoned = False
+        limits = ["prlimit", "--nofile={}:{}".format(*setup.descriptors)] if setup.descriptors else []
+        command = [*WITH_PARENT, *limits, binary, "serve", "--data-dir", setup.data, "--cores", setup.cores]
+        command += ["--listen", f"127.0.0.1:{self.port}", "--memory", f"{setup.memory}MiB"]
+        command += ["--journal", f"{setup.journal}MiB"] if setup.journal else []
+        for setting in ("group.initial.rebalance.delay.ms=0", *setup.settings):
             command += ["--set", setting]
-        super().__init__(
-            [*command, *flags],
-            case.work / f"log-{len(case.brokers)}",
-            env={**os.environ, "CORELOG_LOG": "info"},
-            preexec_fn=lambda: begin(descriptors),
-        )
-        began = time.monotonic()
-        self.start()
-        eventually(lambda: self.has_started() or self.ended(), wait, interval_s=0.01)
-        self.ready = self.has_started()
-        self.start_seconds = time.monotonic() - began
+        super().__init__([*command, *setup.flags], log, env={**os.environ, "CORELOG_LOG": "info"})
 
-    def watermark(self):
-        """Peak resident memory in MiB."""
-        self.peak = max(self.peak, self.peak_memory())
-        return self.peak
+    def watermark(self) -> float:
+        """Returns the peak resident memory in MiB."""
+        if not self.is_abandoned:
+            self.peak_mib = max(self.peak_mib, self.peak_memory())
+        return self.peak_mib
 
-    def abandon(self):
+    def abandon(self) -> None:
         """Marks the end of the broker as intended. If it has already exited, the case fails when it finishes."""
         self.watermark()
-        if self.ended():
-            self.died = self.ending()
-        self.abandoned = True
+        if self.ended() and not self.is_abandoned:
+            self.crash = self.ending()
+        self.is_abandoned = True
 
-    def kill(self):
+    def kill(self) -> None:
         self.abandon()
         super().kill()
 
-    def stop(self, timeout_s=60):
+    def stop(self, timeout_s: float = 60) -> int | None:
         self.abandon()
         return super().stop(timeout_s)
 
 
-def begin(descriptors):
-    """Runs in the broker's process: makes it exit with the case, and applies the (soft, hard) `descriptors` limits."""
-    ctypes.CDLL(None).prctl(1, signal.SIGKILL)
-    if descriptors:
-        resource.setrlimit(resource.RLIMIT_NOFILE, descriptors)
+class Case:
+    """One attempt. Its data is in `work`, and the brokers' logs are beside that folder."""
+
+    def __init__(self, binary: str, work: Path, cleanup: contextlib.ExitStack) -> None:
+        self.binary = binary
+        self.work = work
+        self.cleanup = cleanup
+        self.brokers: list[CaseBroker] = []
+        self.clients: list[Client] = []
+        self.missed_time_limits: list[str] = []
+        work.mkdir()
+        cleanup.callback(shutil.rmtree, work)
+        ended = threading.Event()
+        cleanup.callback(ended.set)
+        threading.Thread(target=self.watch, args=[ended], daemon=True).start()
+
+    def watch(self, ended: threading.Event) -> None:
+        """Samples peak memory periodically, because it cannot be read after a broker exits."""
+        while not ended.wait(0.2):
+            for broker in list(self.brokers):
+                broker.watermark()
+
+    def check_time(self, holds: bool, rule: str) -> None:
+        """Lets the case continue, because the second attempt depends on its other rules."""
+        if not holds:
+            self.missed_time_limits.append(rule)
+
+    def start(self, *, timed: bool = True, must: bool = True, wait: float = 30, **setup: Any) -> CaseBroker:
+        """Starts a broker, and waits for up to `wait` seconds. `must` requires the start, and `timed` limits it."""
+        log = Path(f"{self.work}-broker-{len(self.brokers):02}.log")
+        broker = CaseBroker(self.binary, Setup(**{"data": self.work / "data", **setup}), log)
+        began = time.monotonic()
+        self.brokers.append(self.cleanup.enter_context(broker))
+        eventually(lambda: broker.has_started() or broker.ended(), wait, interval_s=0.01)
+        start_s = time.monotonic() - began
+        assert broker.has_started() or not must, f"the broker has not started after {start_s:.1f} s: {broker.ending()}"
+        if timed and broker.has_started():
+            print(f"start {start_s:.2f} s")
+            self.check_time(start_s <= MAX_START_S, "startup takes at most 2 s")
+        return broker
+
+    def again(self, broker: CaseBroker, **changes: Any) -> CaseBroker:
+        """Starts a broker again with the same data and flags, except for `changes`."""
+        return self.start(**vars(broker.setup) | changes)
+
+    def client(self, broker: CaseBroker, **options: Any) -> Client:
+        self.clients.append(self.cleanup.enter_context(contextlib.closing(Client(broker.port, **options))))
+        return self.clients[-1]
+
+    def others(self, broker: CaseBroker, topics: bool = False, group: bool = True) -> Others:
+        """Returns unrelated clients, which the fault must not affect."""
+        return Others(broker.port, self.work, self.check_time, topics, group)
+
+    def disk(self, size: str) -> Path:
+        """Mounts a new ext4 from a loop device, and returns its folder. Needs the marker `root`."""
+        tools.debian("mkfs.ext4:e2fsprogs", "losetup:mount")
+        image = self.work / "image"
+        folder = self.work / "disk"
+        folder.mkdir()
+        tools.run("mkfs.ext4", "-q", "-m0", image, size)
+        tools.run("mount", "-o", "loop", image, folder)
+        # A killed process's in-flight I/O keeps the filesystem busy for a moment.
+        is_unmounted = lambda: subprocess.run(["umount", folder], capture_output=True).returncode == 0
+        self.cleanup.callback(wait_until, f"unmounting {folder}", is_unmounted, 20)
+        return folder
+
+    def finish(self) -> None:
+        for broker in self.brokers:
+            broker.kill()
+            assert not broker.crash, f"the broker has crashed with {broker.crash}"
+        worst = max(self.brokers, key=lambda it: it.peak_mib / it.max_mib)
+        print(peak := f"peak {worst.peak_mib:.0f} of {worst.max_mib:.0f} MiB")
+        assert worst.peak_mib <= worst.max_mib, f"memory stays within 1.1 x --memory + 32 MiB: {peak}"
 
 
-def many_descriptors():
-    """Raises this process's descriptor limit, because some cases open thousands of connections."""
-    hard = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+def fault_case(test: Callable[..., None]) -> Callable[..., None]:
+    """Passes a new Case as the first argument of each attempt. The other arguments come from pytest."""
 
+    def attempt(binary: str, work: Path, arguments: dict[str, Any]) -> list[str]:
+        with contextlib.ExitStack() as cleanup:
+            case = Case(binary, work, cleanup)
+            test(case, **arguments)
+            case.finish()
+        return case.missed_time_limits
 
-def sh(*command):
-    done = subprocess.run([str(word) for word in command], check=True, capture_output=True, text=True)
-    return done.stdout.strip()
+    def run(corelog: str, tmp_path: Path, **arguments: Any) -> None:
+        if missed := attempt(corelog, tmp_path / "first", arguments):
+            warnings.warn(f"the first attempt has missed {missed}", stacklevel=1)
+            missed = attempt(corelog, tmp_path / "second", arguments)
+        assert not missed, f"both attempts have missed a time limit, the second {missed}"
 
-
-def unmount(mount):
-    """Unmounts with retries: a killed process's in-flight I/O keeps the filesystem busy for a moment."""
-    wait_until(
-        f"unmounting {mount}", lambda: sh("umount", mount) is not None, 20, ignoring=subprocess.CalledProcessError
-    )
+    parameters = [*inspect.signature(run).parameters.values()][:2] + [*inspect.signature(test).parameters.values()][1:]
+    vars(run)["__signature__"] = inspect.Signature(parameters)
+    return pytest.mark.measuring(functools.wraps(test)(run))

@@ -155,7 +155,7 @@ def connect_all(context, clients):
         return clients - sum(not TlsClient(context, number).connect(stack).is_served() for number in late)
 
 
-def test_clients(corelog, tmp_path, count):
+def test_clients(corelog, tmp_path, cleanup, count):
     """Thousands of TLS clients connect at once, three times."""
     clients = count or 5000
     subprocess.run([corelog, "cert", tmp_path, "--node", "127.0.0.1"], check=True, capture_output=True)
@@ -171,6 +171,7 @@ def test_clients(corelog, tmp_path, count):
         # Only a partition with appends can lose an ISR member for being slow.
         source = subprocess.Popen("while echo record; do sleep 0.02; done", shell=True, stdout=subprocess.PIPE)
         producer = subprocess.Popen(cluster.command("topic produce busy"), stdin=source.stdout)
+        cleanup.callback(producer.kill)
         try:
             for _ in range(3):
                 began = time.monotonic()

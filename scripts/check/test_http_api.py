@@ -1,19 +1,21 @@
-"""Fuzzes the HTTP API. Run it through http-api.sh."""
+"""Fuzzes the HTTP API of a new broker with schemathesis, from the broker's own OpenAPI document.
+
+Fails on a server error, on a response that contradicts the document, or if the broker exits or logs a panic. --count is
+the number of random requests per operation, in addition to the boundary cases (40).
+"""
 
 import base64
 import collections
-import contextlib
 import io
 import json
-import os
-import sys
-import tempfile
 from pathlib import Path
 
-import schemathesis
-import schemathesis.cli
+import pytest
 import urllib3
-from web_lab import AUTHORIZER, PORT, TIMEOUT_S, Api, WebBroker, wait_until
+from check.api_client import TIMEOUT_S, Api, wait_until
+from local_cluster import AUTHORIZER, LocalCluster
+
+pytestmark = pytest.mark.nightly
 
 CHECKS = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
 # Topics of these sizes would fit into the broker's memory, and take long to create. The broker must reject larger ones.
@@ -77,11 +79,8 @@ VALID_REQUESTS = {
 # Some cannot, such as a login or the drain of the only node.
 MIN_SUCCEEDING_SHARE = 0.8
 
-api = Api(PORT + 2)
-statuses = collections.defaultdict(collections.Counter)
 
-
-def seed():
+def create_examples(api):
     """Creates the topic and the group that the document uses as examples, unless they exist."""
     if not any(topic["name"] == "orders" for topic in api.get("/topics?search=orders")["items"]):
         api.call("POST", "/topics", {"name": "orders", "partitions": 3})
@@ -108,7 +107,20 @@ def configuration():
     return "\n".join(lines)
 
 
-def forged_cursors():
+@pytest.fixture
+def api(corelog, tmp_path):
+    flags = f"""--memory 512MiB --journal 64MiB --listen SASL_PLAINTEXT://127.0.0.1:0 {AUTHORIZER}
+        --set super.users=User:ANONYMOUS --set sasl.enabled.mechanisms=SCRAM-SHA-256"""
+    with LocalCluster(corelog, tmp_path, flags) as cluster:
+        api = Api(cluster.nodes[0].http)
+        wait_until("the examples", lambda: create_examples(api))
+        yield api
+        cluster.nodes[0].wait_until_ready()
+        api.call("POST", "/topics", {"name": "after-fuzzing", "partitions": 1})
+        assert api.call("POST", "/topics/after-fuzzing/records", {"records": [{"value": "text"}]})["records"] == 1
+
+
+def test_forged_cursors(api):
     """Reads records at well-formed cursors that no page has returned. Random text never decodes that far."""
     cursor = api.get("/topics/orders/records?limit=1")["next_cursor"]
     real = json.loads(base64.urlsafe_b64decode(cursor + "=="))
@@ -140,13 +152,11 @@ def end_stream(response, **_):
         response.raw = urllib3.HTTPResponse(io.BytesIO(), response.raw.headers, preload_content=False)
 
 
-@schemathesis.hook
 def before_add_examples(context, examples):
     if request := VALID_REQUESTS.get(context.operation.label):
         examples.append(context.operation.Case(**request, media_type="application/json" if "body" in request else None))
 
 
-@schemathesis.hook
 def before_call(context, case, kwargs):
     kwargs["hooks"] = {"response": end_stream}
     # A random cursor is invalid, and would hide the effect of the other parameters.
@@ -157,71 +167,36 @@ def before_call(context, case, kwargs):
         case.body["partitions"] = 1 + count % 16
 
 
-@schemathesis.hook
-def after_call(context, case, response):
-    if case.method.upper() != case.operation.method.upper():
-        return
-    statuses[case.operation.label][response.status_code] += 1
-    if (
-        response.status_code == 204
-        and case.method.upper() == "DELETE"
-        and {"orders", "billing"} & {*case.path_parameters.values()}
-    ):
-        wait_until("the deleted example", seed)
+def test_generated_requests(api, seed, count, tmp_path, monkeypatch, cleanup):
+    # This import takes seconds.
+    import schemathesis.cli
 
+    statuses = collections.defaultdict(collections.Counter)
 
-def fuzz():
-    """Returns the exit status of schemathesis."""
-    arguments = [
-        "run",
-        f"{api.origin}/api/v1/openapi.json",
-        "--checks",
-        CHECKS,
-        "--phases",
-        "examples,coverage,fuzzing",
-    ]
-    arguments += ["--seed", os.environ.get("SEED", "1"), "--max-examples", os.environ.get("EXAMPLES", "40")]
-    arguments += [
-        "--request-timeout",
-        str(TIMEOUT_S),
-        "--generation-database",
-        "none",
-        "--suppress-health-check",
-        "all",
-    ]
+    def after_call(context, case, response):
+        if case.method.upper() != case.operation.method.upper():
+            return
+        statuses[case.operation.label][response.status_code] += 1
+        if (
+            response.status_code == 204
+            and case.method.upper() == "DELETE"
+            and {"orders", "billing"} & {*case.path_parameters.values()}
+        ):
+            wait_until("the deleted example", lambda: create_examples(api))
+
+    cleanup.callback(schemathesis.hooks.unregister_all)
+    for hook in before_add_examples, before_call, after_call:
+        schemathesis.hook(hook)
+    monkeypatch.chdir(tmp_path)
+    Path("schemathesis.toml").write_text(configuration())
     # Random credentials would end nearly every request at the login.
-    arguments += ["--generation-with-security-parameters", "false", "--continue-on-failure", "--warnings", "off"]
-    with tempfile.TemporaryDirectory(prefix="corelog-schemathesis-") as folder, contextlib.chdir(folder):
-        Path("schemathesis.toml").write_text(configuration())
-        try:
-            schemathesis.cli.schemathesis.main(arguments + sys.argv[1:])
-        except SystemExit as done:
-            return done.code
-
-
-def main():
-    flags = ["--memory", "512MiB", "--journal", "64MiB", "--listen", f"SASL_PLAINTEXT://127.0.0.1:{PORT + 1}"]
-    for setting in AUTHORIZER, "super.users=User:ANONYMOUS", "sasl.enabled.mechanisms=SCRAM-SHA-256":
-        flags += ["--set", setting]
-    with WebBroker(*flags) as broker:
-        wait_until("the examples", seed)
-        forged_cursors()
-        status = fuzz()
-        broker.check_alive()
-        api.call("POST", "/topics", {"name": "after-fuzzing", "partitions": 1})
-        assert api.call("POST", "/topics/after-fuzzing/records", {"records": [{"value": "text"}]})["records"] == 1
-    print(
-        "responses:",
-        ", ".join(
-            f"{count} with {code}" for code, count in sorted(sum(statuses.values(), collections.Counter()).items())
-        ),
-    )
-    if status:
-        sys.exit(status)
+    arguments = f"""run {api.origin}/api/v1/openapi.json --checks {CHECKS} --phases examples,coverage,fuzzing
+        --seed {seed} --max-examples {count or 40} --request-timeout {TIMEOUT_S} --generation-database none
+        --suppress-health-check all --generation-with-security-parameters false --continue-on-failure --warnings off"""
+    with pytest.raises(SystemExit) as ending:
+        schemathesis.cli.schemathesis.main(arguments.split())
+    print("responses:", dict(sum(statuses.values(), collections.Counter())))
+    assert not ending.value.code
     rejected = sorted(label for label, counts in statuses.items() if min(counts) >= 300)
     print("never successful:", ", ".join(rejected))
     assert len(rejected) < (1 - MIN_SUCCEEDING_SHARE) * len(statuses), "too few requests are valid; extend DICTIONARIES"
-
-
-if __name__ == "__main__":
-    main()

@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- The jars that scripts/check/avro-compatibility.sh downloads. -->
+<!-- The jars that test_avro_compatibility.py downloads. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>corelog</groupId>

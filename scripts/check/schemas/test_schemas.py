@@ -1,4 +1,4 @@
-"""Checks the schema registry with real clients. Run it through schemas.sh.
+"""Checks the schema registry with Confluent's serializers for Python and JavaScript, and with franz-go's client.
 
 The clients register schemas, and serialize and deserialize records. librdkafka carries all records through the topics.
 """
@@ -6,73 +6,64 @@ The clients register schemas, and serialize and deserialize records. librdkafka 
 import contextlib
 import itertools
 import json
-import os
-import sys
-import tempfile
 import threading
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import samples
-from brokers import TIMEOUT_S, Broker, Cluster, controller_list, exit_on_sigterm, free_port, wait_until
-from clients import Program, Python, Refused, from_message, to_message
+import pytest
+import tools
+from brokers import TIMEOUT_S, free_port, wait_until
+from check.schemas import samples
+from check.schemas.clients import Program, Python, Refused, from_message, to_message
+from check.schemas.samples import FORMATS, INCOMPATIBLE, VERSIONS
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 from confluent_kafka.schema_registry import Schema, SchemaRegistryClient
 from confluent_kafka.schema_registry.error import SchemaRegistryError
 from httpx2 import TransportError
-from samples import FORMATS, INCOMPATIBLE, VERSIONS
-from upgrade import Upgrade
+from local_cluster import LocalCluster
 
+pytestmark = pytest.mark.ci
+
+HERE = Path(__file__).parent
+NODE_CLIENT = "@confluentinc/schemaregistry@1.10.1"
+# The packages that its serializers import. Its other dependencies are large SDKs of key management services.
+NODE_PACKAGES = """@bufbuild/protobuf@2.17.0 @criteria/json-schema@0.10.0 @criteria/json-schema-validation@0.10.0
+    @hapi/boom@10.0.1 ajv@8.21.0 async-mutex@0.5.0 avsc@5.7.9 axios@1.23.0 axios-retry@4.5.0
+    json-stringify-deterministic@1.0.16 lru-cache@10.4.3 simple-oauth2@5.1.0 uuid@11.1.1 validator@13.15.35""".split()
 # Each writer has this many registrations acknowledged before the kill, and as many after it.
 REGISTRATIONS = 15
 TOPICS = {schema_type: f"orders-{schema_type.lower()}" for schema_type in FORMATS}
 
 
-def same(description, found, expected):
-    assert found == expected, f"{description}: found {found!r}, expected {expected!r}"
+def registry_url(node):
+    return f"http://{node.http}/registry"
 
 
-class Node(Broker):
-    """A broker. `url` is its registry on the HTTP port, and `root_url` is that on the port of --schema-registry."""
-
-    def __init__(self, binary, folder, number, controllers):
-        self.address = f"127.0.0.1:{free_port()}"
-        self.http = f"127.0.0.1:{free_port()}"
-        registry = f"127.0.0.1:{free_port()}"
-        self.url = f"http://{self.http}/registry"
-        self.root_url = f"http://{registry}"
-        flags = ["--node-id", number, "--listen", self.address, "--http", self.http, "--schema-registry", registry]
-        flags += ["--data-dir", folder / f"data-{number}", "--memory", "512MiB", "--journal", "32MiB"]
-        flags += ["--network-cores", "none"]
-        flags += ["--controllers", controllers] if controllers else []
-        super().__init__([binary, *flags], folder / f"log-{number}")
-
-    def get(self, path):
-        with urllib.request.urlopen(self.url + path, timeout=TIMEOUT_S) as response:
-            return json.load(response)
-
-    def wait_until_ready(self):
-        is_ready = lambda: urllib.request.urlopen(f"http://{self.http}/ready", timeout=TIMEOUT_S).status == 200
-        self.wait_until("the broker", lambda: is_ready() and self.get("/subjects") is not None, ignoring=OSError)
+def get(node, path):
+    with urllib.request.urlopen(registry_url(node) + path, timeout=TIMEOUT_S) as response:
+        return json.load(response)
 
 
-class RegistryCluster(Cluster):
+class RegistryCluster(LocalCluster):
     """Nodes with a topic for each format. `expected` has the records of each topic."""
 
-    def start_nodes(self, binary, folder, size):
-        peers = {number: f"127.0.0.1:{free_port()}" for number in range(size)}
-        for number in peers:
-            node = self.start(number, Node(binary, folder, number, controller_list(peers) if size > 1 else None))
-            self.addresses[number] = node.address
-        for node in self.nodes.values():
+    def __init__(self, binary, folder, size):
+        super().__init__(binary, folder, "--memory 512MiB --journal 32MiB --network-cores none", size=size)
+        self.registry_addresses = {number: f"127.0.0.1:{free_port()}" for number in self.nodes}
+        for number, address in self.registry_addresses.items():
+            self.nodes[number].command += ["--schema-registry", address]
+
+    def wait_for_registries(self):
+        for node in map(self.nodes.get, self.running()):
             node.wait_until_ready()
+            node.wait_until("the registry", lambda: get(node, "/subjects") is not None, ignoring=OSError)
 
     def create_topics(self):
-        self.settings = {"bootstrap.servers": self.bootstrap(), "log_level": 2}
-        self.admin = AdminClient(self.settings)
-        self.producer = Producer({**self.settings, "enable.idempotence": True, "linger.ms": 0})
+        self.wait_for_registries()
+        self.admin = AdminClient(self.client)
+        self.producer = Producer({**self.client, "enable.idempotence": True, "linger.ms": 0})
         self.expected = {}
         validated = {"confluent.value.schema.validation": "true"}
         topics = [NewTopic(topic, 1, len(self.nodes), config=validated) for topic in TOPICS.values()]
@@ -81,42 +72,30 @@ class RegistryCluster(Cluster):
 
     def urls(self):
         """Returns an endless sequence, so that consecutive calls of the clients go to different nodes and ports."""
-        running = [node for node in self.nodes.values() if not node.ended()]
-        return itertools.cycle([node.url for node in running] + [running[0].root_url])
+        running = self.running()
+        own_port = f"http://{self.registry_addresses[running[0]]}"
+        return itertools.cycle([*(registry_url(self.nodes[it]) for it in running), own_port])
 
     def produce(self, topic, message):
         """Returns the broker's error, or None."""
         results = []
         value, headers = from_message(message)
         self.producer.produce(topic, value, headers=headers, on_delivery=lambda error, _: results.append(error))
-        same("unsent records", self.producer.flush(TIMEOUT_S), 0)
+        assert self.producer.flush(TIMEOUT_S) == 0
         return results[0]
 
     def consume(self, topic):
         """Returns the topic's messages, which must be as many as were acknowledged."""
-        settings = {**self.settings, "group.id": "unused", "enable.auto.commit": False, "fetch.wait.max.ms": 10}
+        settings = {**self.client, "group.id": "unused", "enable.auto.commit": False, "fetch.wait.max.ms": 10}
         with contextlib.closing(Consumer(settings)) as consumer:
             consumer.assign([TopicPartition(topic, 0, OFFSET_BEGINNING)])
             messages = consumer.consume(len(self.expected[topic]), TIMEOUT_S)
             end = consumer.get_watermark_offsets(TopicPartition(topic, 0), TIMEOUT_S)[1]
-        same(f"end offset of {topic}", end, len(self.expected[topic]))
+        assert end == len(self.expected[topic]), f"end offset of {topic}"
         return [to_message(message.value(), message.headers()) for message in messages]
 
     def leader(self):
-        return self.nodes[self.admin.list_topics("_schemas", TIMEOUT_S).topics["_schemas"].partitions[0].leader]
-
-
-@contextlib.contextmanager
-def start_cluster(size, binary=None):
-    with tempfile.TemporaryDirectory(prefix="corelog-schemas-") as folder, RegistryCluster() as cluster:
-        try:
-            cluster.start_nodes(binary or os.environ["BROKER"], Path(folder), size)
-            cluster.create_topics()
-            yield cluster
-            cluster.check_running()
-        except BaseException:
-            cluster.print_logs()
-            raise
+        return self.admin.list_topics("_schemas", TIMEOUT_S).topics["_schemas"].partitions[0].leader
 
 
 class Clients:
@@ -132,7 +111,7 @@ class Clients:
         expected = cluster.expected.setdefault(topic, [])
         record = samples.record(schema_type, version, len(expected) + 1, client.name)
         message = client.write(url, topic, self.schemas[schema_type, version], record, **options)
-        same(f"error for a record of {client.name} in {topic}", cluster.produce(topic, message), None)
+        assert cluster.produce(topic, message) is None, f"error for a record of {client.name} in {topic}"
         expected.append(record)
 
     def write(self, cluster, version):
@@ -141,10 +120,8 @@ class Clients:
         for schema_type, topic in TOPICS.items():
             for client in self.all[version - 1 :] + self.all[: version - 1]:
                 self.send(cluster, client, next(urls), topic, schema_type, version)
-            for node in cluster.nodes.values():
-                if not node.ended():
-                    same(f"versions of {topic}", node.get(f"/subjects/{topic}-value/versions"), VERSIONS[:version])
-        print(f"pass  each client registers and writes version {version} in each format")
+            for node in cluster.running():
+                assert get(cluster.nodes[node], f"/subjects/{topic}-value/versions") == VERSIONS[:version]
 
     def read(self, cluster):
         urls = cluster.urls()
@@ -152,52 +129,45 @@ class Clients:
             messages = cluster.consume(topic)
             for client in self.all:
                 records = client.read(next(urls), topic, self.schemas[schema_type, VERSIONS[-1]], messages)
-                same(f"records that {client.name} reads from {topic}", records, cluster.expected[topic])
-        print("pass  each client reads the records of all clients")
+                assert records == cluster.expected[topic], f"records that {client.name} reads from {topic}"
 
     def read_as_latest(self, cluster):
         topic = TOPICS["AVRO"]
         settings = {"use.latest.version": True}
-        records = self.python.read(cluster.nodes[0].url, topic, {"type": "AVRO"}, cluster.consume(topic), settings)
+        url = registry_url(cluster.nodes[0])
+        records = self.python.read(url, topic, {"type": "AVRO"}, cluster.consume(topic), settings)
         defaults = dict.fromkeys(samples.ADDED_FIELDS, "")
-        same("records with defaults", records, [{**defaults, **record} for record in cluster.expected[topic]])
-        print("pass  the latest version reads the records of older versions")
+        assert records == [{**defaults, **record} for record in cluster.expected[topic]]
 
     def refuse_incompatible(self, cluster):
         urls = cluster.urls()
         for (schema_type, topic), client in itertools.product(TOPICS.items(), self.all):
-            try:
+            with pytest.raises(Refused) as refusal:
                 self.send(cluster, client, next(urls), topic, schema_type, INCOMPATIBLE)
-            except Refused as refusal:
-                same(str(refusal), refusal.status, 409)
-            else:
-                raise AssertionError(f"{client.name} has registered an incompatible schema for {topic}")
-        print("pass  an incompatible change is refused")
+            assert refusal.value.status == 409
 
     def use_guids(self, cluster):
         """Only Confluent's serializers can put the schema's GUID into a header."""
-        url = cluster.nodes[0].url
+        url = registry_url(cluster.nodes[0])
         for client in self.all[:2]:
             self.send(cluster, client, url, "guids", "AVRO", 1, use_header=True)
         messages = cluster.consume("guids")
-        same("headers", [list(message["headers"]) for message in messages], [["__value_schema_id"]] * 2)
+        assert [list(message["headers"]) for message in messages] == [["__value_schema_id"]] * 2
         for client in self.all[:2]:
             records = client.read(url, "guids", {"type": "AVRO"}, messages)
-            same(f"records that {client.name} reads by GUID", records, cluster.expected["guids"])
-        print("pass  a GUID in a header names the schema")
+            assert records == cluster.expected["guids"], f"records that {client.name} reads by GUID"
 
 
 def reject_wrong_ids(cluster):
-    other_id = cluster.nodes[0].get(f"/subjects/{TOPICS['JSON']}-value/versions/latest")["id"]
+    other_id = get(cluster.nodes[0], f"/subjects/{TOPICS['JSON']}-value/versions/latest")["id"]
     frame = lambda schema_id: b"\0" + schema_id.to_bytes(4, "big")
     # A rejected record must not disturb the sequence numbers of the cluster's idempotent producer.
-    producer = Producer({**cluster.settings, "linger.ms": 0})
+    producer = Producer({**cluster.client, "linger.ms": 0})
     for name, value in {"another subject's id": frame(other_id), "an unknown id": frame(10**9), "no id": b"{}"}.items():
         errors = []
         producer.produce(TOPICS["AVRO"], value, on_delivery=lambda error, _: errors.append(error and error.code()))
         producer.flush(TIMEOUT_S)
-        same(f"error for a record with {name}", errors, [KafkaError.INVALID_RECORD])
-    print("pass  validation rejects a wrong id")
+        assert errors == [KafkaError.INVALID_RECORD], f"error for a record with {name}"
 
 
 class Writer:
@@ -213,7 +183,7 @@ class Writer:
 
     def run(self, stop):
         settings = {"max.retries": 0, "timeout": TIMEOUT_S}
-        registries = itertools.cycle([SchemaRegistryClient({"url": node.url, **settings}) for node in self.nodes])
+        registries = itertools.cycle(SchemaRegistryClient({"url": registry_url(it), **settings}) for it in self.nodes)
         registry = next(registries)
         while not stop.is_set():
             count = len(self.acknowledged)
@@ -248,7 +218,7 @@ def kill_leader_during_registrations(cluster):
         try:
             wait_for_registrations(runs)
             leader = cluster.leader()
-            leader.kill()
+            cluster.kill(leader)
             wait_for_registrations(runs)
         finally:
             stop.set()
@@ -262,23 +232,41 @@ def check_registrations(cluster, writers):
     for writer in writers:
         # A retry after an unknown outcome must not add a second version.
         versions = [version for version, _, _ in writer.acknowledged]
-        same(f"acknowledged versions of {writer.subject}", versions, list(range(1, len(versions) + 1)))
+        assert versions == list(range(1, len(versions) + 1)), f"acknowledged versions of {writer.subject}"
         for _, schema_id, schema in writer.acknowledged:
-            same(f"schema of id {schema_id}", schemas.setdefault(schema_id, schema), schema)
-    same("number of distinct schemas", len(set(map(json.dumps, schemas.values()))), len(schemas))
+            assert schemas.setdefault(schema_id, schema) == schema, f"schema of id {schema_id}"
+    assert len(set(map(json.dumps, schemas.values()))) == len(schemas)
     for node in cluster.nodes.values():
-        stored = {(entry["subject"], entry["version"]): entry["id"] for entry in node.get("/schemas")}
+        stored = {(entry["subject"], entry["version"]): entry["id"] for entry in get(node, "/schemas")}
         for writer in writers:
             for version, schema_id, _ in writer.acknowledged:
-                same(f"id of {writer.subject} version {version}", stored.get((writer.subject, version)), schema_id)
+                assert stored.get((writer.subject, version)) == schema_id, f"id of {writer.subject} version {version}"
         for schema_id, schema in schemas.items():
-            same(f"schema of id {schema_id}", json.loads(node.get(f"/schemas/ids/{schema_id}")["schema"]), schema)
-    count = sum(len(writer.acknowledged) for writer in writers)
-    print(f"pass  every node has all {count} acknowledged registrations, and each id has one schema")
+            assert json.loads(get(node, f"/schemas/ids/{schema_id}")["schema"]) == schema, f"schema of id {schema_id}"
 
 
-def check_single(clients):
-    with start_cluster(1) as cluster:
+def unpack_node_client(folder):
+    target = folder / NODE_CLIENT.rpartition("@")[0]
+    target.mkdir(parents=True)
+    archive = tools.run("npm", "pack", "--silent", NODE_CLIENT, cwd=folder).strip()
+    tools.run("tar", "-xzf", archive, "-C", target, "--strip-components", "1", cwd=folder)
+
+
+@pytest.fixture(scope="module")
+def clients():
+    packages = tools.node_modules(*NODE_PACKAGES)
+    node_path = f"NODE_PATH={tools.cached('node-registry', [NODE_CLIENT], unpack_node_client)}:{packages}"
+    with (
+        Program("JavaScript", "env", node_path, "node", HERE / "client.js") as javascript,
+        Program("franz-go", tools.go_program(HERE / "franz")) as franz,
+    ):
+        yield Clients(javascript, franz)
+
+
+def test_single(corelog, clients, tmp_path):
+    """Each client registers, writes and reads evolving schemas with references, in all three formats."""
+    with RegistryCluster(corelog, tmp_path, 1) as cluster:
+        cluster.create_topics()
         for version in VERSIONS:
             clients.write(cluster, version)
         clients.refuse_incompatible(cluster)
@@ -288,41 +276,18 @@ def check_single(clients):
         clients.use_guids(cluster)
 
 
-def check_cluster(clients):
-    with start_cluster(3) as cluster:
+def test_cluster(corelog, clients, tmp_path):
+    """The same on three nodes, through a kill -9 of the leader of _schemas during registrations."""
+    with RegistryCluster(corelog, tmp_path, 3) as cluster:
+        cluster.create_topics()
         clients.write(cluster, 1)
         killed, writers = kill_leader_during_registrations(cluster)
-        print("pass  registrations continue after a kill -9 of the leader")
-        for node in cluster.nodes.values():
-            if node is not killed:
-                node.wait_until_ready()
+        cluster.wait_for_registries()
         clients.write(cluster, 2)
-        killed.start().wait_until_ready()
+        cluster.start(killed)
+        cluster.wait_for_registries()
         clients.write(cluster, 3)
         clients.refuse_incompatible(cluster)
         reject_wrong_ids(cluster)
         clients.read(cluster)
         check_registrations(cluster, writers)
-
-
-def check_upgrade(_clients):
-    with start_cluster(1, os.environ["BROKER_0_1_0"]) as cluster:
-        Upgrade(cluster).run()
-
-
-def main():
-    checks = {"single": check_single, "cluster": check_cluster, "upgrade": check_upgrade}
-    names = sys.argv[1:] or ["single", "cluster"]
-    if unknown := set(names) - set(checks):
-        sys.exit(f"unknown checks {sorted(unknown)}; expected some of {list(checks)}")
-    exit_on_sigterm()
-    script = Path(__file__).with_name("client.js")
-    with Program("JavaScript", "node", script) as javascript, Program("franz-go", os.environ["FRANZ"]) as franz:
-        clients = Clients(javascript, franz)
-        for name in names:
-            print(f"--- {name}")
-            checks[name](clients)
-
-
-if __name__ == "__main__":
-    main()

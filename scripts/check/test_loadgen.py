@@ -1,34 +1,44 @@
-"""Implements loadgen.sh."""
+"""Checks loadgen against real brokers. With --kafka, `workloads`, `pages` and `p50` use Apache Kafka.
 
-import argparse
+The manual checks need a quiet machine and release builds; run them after a change to loadgen's measurements or
+verdicts. To keep the results, pages and screenshots, add `--basetemp NEW_FOLDER -o tmp_path_retention_policy=all`.
+
+    SLOW_DISK  a directory on a throttled disk, which adds the disk to the limits that `verdicts` stages
+"""
+
 import contextlib
 import json
 import os
 import re
 import signal
 import subprocess
-import sys
 import tempfile
 import time
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
+import pytest
+import tools
 import wire
-from brokers import Broker, exit_on_sigterm, wait_until
+from brokers import TIMEOUT_S, Broker, free_port, wait_until
+from check import work_folder
+from kafka_server import java, kafka_command
+from local_cluster import AUTHORIZER, LocalCluster
 
-SCRIPTS = Path(__file__).resolve().parents[1]
-BROKER, LOADGEN = os.environ["BROKER"], os.environ["LOADGEN"]
-PORT = int(os.environ.get("PORT", 32100))
-ADDRESS = f"127.0.0.1:{PORT}"
-JAVA = ["java", "-Xmx1g", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", f"{os.environ.get('KAFKA_LIBS')}/*"]
-# Seconds after which a step counts as hung.
-TIMEOUT = 180
+pytestmark = pytest.mark.measuring
 NO_REBALANCE_DELAY = "group.initial.rebalance.delay.ms=0"
 BRIEF = "--rate 1000 --duration 1s"
+ONE_CORE = f"--cores {min(os.sched_getaffinity(0))} --memory 512MiB --set {NO_REBALANCE_DELAY}"
+# The first of the 30 ports that scripts/cluster.sh needs.
+CLUSTER_PORT = 32120
+
+
+@pytest.fixture(autouse=True)
+def work_in_tmp_path(corelog, loadgen, tmp_path, monkeypatch):
+    work_folder.enter(tmp_path, monkeypatch, corelog=corelog, loadgen=loadgen)
 
 
 def execute(*words, check=True, **options):
-    done = subprocess.run(words, capture_output=True, text=True, timeout=TIMEOUT, **options)
+    done = subprocess.run(words, capture_output=True, text=True, timeout=TIMEOUT_S, **options)
     assert not check or done.returncode == 0, f"{words} failed:\n{done.stdout}{done.stderr}"
     return done
 
@@ -43,42 +53,44 @@ def process(words, **options):
 
 
 @contextlib.contextmanager
-def broker(command, port, parent=None):
-    """Runs the broker that `command` returns for a new data directory, and waits until it listens."""
-    with tempfile.TemporaryDirectory(dir=parent) as data, Broker(command(data), f"broker-{port}.log") as started:
-        started.wait_until_listening(port)
-        yield
+def running_node(flags, parent=".", **options):
+    """Yields a ready node with a new data directory below `parent`."""
+    with tempfile.TemporaryDirectory(dir=parent) as folder:
+        cluster = LocalCluster("corelog", Path(folder).resolve(), flags, **options)
+        cluster.nodes[0].log = Path("node.log").resolve()
+        with cluster:
+            yield cluster.nodes[0]
 
 
-def corelog(data, flags=f"--listen {ADDRESS}"):
-    return [BROKER, "--data-dir", data, *small_node_flags(), "--http", "off", *flags.split()]
+@contextlib.contextmanager
+def tuned_broker(flags, parent="."):
+    """Runs a broker with `flags`, and yields its address."""
+    with running_node(f"--memory 1GiB --set {NO_REBALANCE_DELAY} {flags}", parent) as node:
+        yield node.address
 
 
-def small_node_flags():
-    return ["--cores", str(min(os.sched_getaffinity(0))), "--memory", "512MiB", "--set", NO_REBALANCE_DELAY]
-
-
-def kafka(data):
-    controller = f"127.0.0.1:{PORT + 1}"
-    settings = f"""process.roles=broker,controller node.id=1 log.dirs={data} controller.listener.names=CONTROLLER
-        listeners=PLAINTEXT://{ADDRESS},CONTROLLER://{controller} controller.quorum.voters=1@{controller}
-        offsets.topic.replication.factor=1 offsets.topic.num.partitions=4 {NO_REBALANCE_DELAY}
-        transaction.state.log.replication.factor=1 transaction.state.log.min.isr=1
-        transaction.state.log.num.partitions=4"""
-    Path("kafka.properties").write_text("\n".join(settings.split()))
-    execute(*JAVA, "kafka.tools.StorageTool", "format", "-t", "Y29yZWxvZy1sb2FkZ2VuMQ", "-c", "kafka.properties")
-    return [*JAVA, "kafka.Kafka", "kafka.properties"]
-
-
-def metadata():
-    with contextlib.closing(wire.Client(PORT)) as client:
+def metadata(address):
+    with contextlib.closing(wire.Client(int(address.split(":")[1]))) as client:
         return client.request("Metadata", 1, {"Topics": None})
+
+
+@pytest.fixture
+def address(pytestconfig, cleanup):
+    """The address of a new Corelog or Kafka."""
+    if not pytestconfig.option.kafka:
+        return cleanup.enter_context(running_node(ONE_CORE)).address
+    port = free_port()
+    address = f"127.0.0.1:{port}"
+    settings = ["offsets.topic.num.partitions=4", "transaction.state.log.num.partitions=4", NO_REBALANCE_DELAY]
+    kafka = cleanup.enter_context(Broker(kafka_command(Path("kafka").resolve(), port, settings), "kafka.log"))
+    kafka.wait_until("an active broker", lambda: metadata(address)["Brokers"], ignoring=OSError)
+    return address
 
 
 def loadgen_command(name, words, address):
     Path(f"{name}.json").unlink(missing_ok=True)
     reports = ["--json", f"{name}.json", "--html", f"{name}.html"]
-    return [LOADGEN, *words.split(), "-b", address, "--timeout", "2m", *reports]
+    return ["loadgen", *words.split(), "-b", address, "--timeout", "2m", *reports]
 
 
 def verified_result(name, status, output):
@@ -91,39 +103,44 @@ def verified_result(name, status, output):
         expected = run["records_with_warmup"] * run["settings"]["subscriptionsPerTopic"]
         assert run["records_with_warmup"] > 0, output
         assert not expected or run["consumed"]["records_with_warmup"] == expected, output
-    print(f"  {name}: {'ok' if result['ok'] else 'verified, but too slow for its rate'}", flush=True)
+    print(f"  {name}: {'ok' if result['ok'] else 'verified, but too slow for its rate'}")
     return result
 
 
-def loadgen(name, words, address=ADDRESS):
+def run_verified(name, words, address):
     done = execute(*loadgen_command(name, words, address), check=False)
     return verified_result(name, done.returncode, done.stdout + done.stderr)
 
 
-def check_workloads():
+@pytest.mark.ci
+def test_workloads(address):
+    """Every built-in workload runs briefly, is verified, and leaves no topic behind."""
     options = {"max-rate": f"{BRIEF} --max-bytes 400kB", "throughput": "--warmup 0 --max-bytes 20MB"}
     one_broker = f"{BRIEF} --replication-factor 1 --topic-config min.insync.replicas=1"
     options |= {"million-100": one_broker, "million-288": one_broker}
-    names = [line.split()[0] for line in execute(LOADGEN, "list").stdout.splitlines()]
-    results = {name: loadgen(name, f"run {name} {options.get(name, BRIEF)}") for name in names}
+    names = [line.split()[0] for line in execute("loadgen", "list").stdout.splitlines()]
+    results = {name: run_verified(name, f"run {name} {options.get(name, BRIEF)}", address) for name in names}
     assert results["transactions"]["transactions"] > 0 and results["catch-up"]["catch_up"]
     assert results["simple"]["broker_cpu"], "the broker's process was not found"
-    wait_until("the topics are deleted", lambda: all(topic["IsInternal"] for topic in metadata()["Topics"]))
+    wait_until("the topics are deleted", lambda: all(topic["IsInternal"] for topic in metadata(address)["Topics"]))
 
 
-def check_space():
-    """Uses --max-disk as the small disk."""
+@pytest.mark.ci
+def test_space():
+    """A volume above --max-disk is refused, and a closed loop ends before it."""
     with tuned_broker("--shards 1 --journal 32MiB --max-disk 128MiB") as address:
-        refusal = execute(LOADGEN, "run", "--rate", "20k", "--duration", "1m", "-b", address, check=False).stderr
+        refusal = execute("loadgen", "run", "--rate", "20k", "--duration", "1m", "-b", address, check=False).stderr
         assert "below --max-disk" in refusal and "Bound the run with --max-bytes" in refusal, refusal
-        result = loadgen("bounded", "run --rate 0 --duration 10m", address)
+        result = run_verified("bounded", "run --rate 0 --duration 10m", address)
         assert 10e6 < result["records_with_warmup"] * 1024 < 100e6, result["records_with_warmup"]
         assert result["broker_flags"]["--max-disk"] == "128MiB", result["broker_flags"]
 
 
-def check_security():
-    sasl, tls = f"127.0.0.1:{PORT + 10}", f"127.0.0.1:{PORT + 11}"
-    execute(BROKER, "cert", "certs", "--node", "127.0.0.1", "--client", "app")
+@pytest.mark.ci
+def test_security():
+    """TLS with each SASL mechanism, a wrong password, and client certificates."""
+    tls = f"127.0.0.1:{free_port()}"
+    execute("corelog", "cert", "certs", "--node", "127.0.0.1", "--client", "app")
     password = os.urandom(16).hex()
     settings = ("sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-256,SCRAM-SHA-512\n"
                 "listener.name.sasl_ssl.plain.sasl.jaas.config="
@@ -132,35 +149,38 @@ def check_security():
     for name, text in files.items():
         Path(name).touch(0o600)
         Path(name).write_text(text + "\n")
-    flags = (f"--listen SASL_SSL://{sasl} --listen SSL://{tls} --tls-cert certs/node-127.0.0.1.pem "
+    flags = (f"{ONE_CORE} --listen SSL://{tls} --tls-cert certs/node-127.0.0.1.pem "
              "--tls-ca certs/ca.pem --scram-users users --config sasl.properties")
     run = "run --rate 0 --warmup 0 --max-bytes 1MB --tls-ca certs/ca.pem"
 
-    def assert_rejected(words, message, address=sasl):
+    def assert_rejected(words, message, address):
         done = execute(*loadgen_command("rejected", words, address), check=False)
         assert done.returncode == 1 and done.stderr.count("\n") == 1 and message in done.stderr, done
 
-    with broker(lambda data: corelog(data, flags), PORT + 11):
-        loadgen(
+    with running_node(flags, protocol="SASL_SSL") as node:
+        sasl = node.address
+        run_verified(
             "command-config",
             "run --rate 0 --warmup 0 --max-bytes 1MB --command-config certs/client-app.properties",
             tls,
         )
         assert_rejected(run, "--tls-cert", tls)
-        loadgen("client-certificate", f"{run} --tls-cert certs/client-app.pem", tls)
+        run_verified("client-certificate", f"{run} --tls-cert certs/client-app.pem", tls)
         for mechanism in ("PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"):
             login = f"{run} --user app --sasl-mechanism {mechanism} --password-file"
-            loadgen(mechanism, f"{login} right", sasl)
-            assert_rejected(f"{login} wrong", "check the user name and password")
-        assert_rejected(run, "--user")
-        assert_rejected("run", "--tls-ca")
+            run_verified(mechanism, f"{login} right", sasl)
+            assert_rejected(f"{login} wrong", "check the user name and password", sasl)
+        assert_rejected(run, "--user", sasl)
+        assert_rejected("run", "--tls-ca", sasl)
 
 
-def check_failover():
+@pytest.mark.ci
+def test_failover():
+    """Plain and transactional runs survive the kill of a leader, and show the gap."""
     with contextlib.ExitStack() as stack:
         environment = {**os.environ, "CLUSTER_DIR": stack.enter_context(tempfile.TemporaryDirectory()),
-                       "CLUSTER_PORT": str(PORT + 20), "CLUSTER_FLAGS": " ".join(small_node_flags())}
-        cluster = lambda *words: execute(SCRIPTS / "cluster.sh", *words, env=environment).stdout.strip()
+                       "CLUSTER_PORT": str(CLUSTER_PORT), "CLUSTER_FLAGS": ONE_CORE}
+        cluster = lambda *words: execute(tools.ROOT / "scripts/cluster.sh", *words, env=environment).stdout.strip()
         stack.callback(cluster, "wipe")
         cluster("start", "3")
         # The runs last until they are interrupted, so that the kill falls within them at any speed.
@@ -192,7 +212,7 @@ def check_failover():
         wait_until_healthy()
         for name, run in runs.items():
             run.send_signal(signal.SIGINT)
-            status = run.wait(TIMEOUT)
+            status = run.wait(TIMEOUT_S)
             result = verified_result(name, 0 if status == 130 else status, Path(f"{name}.log").read_text())
             gaps = [round(gap["to_s"] - gap["from_s"], 2) for gap in result["gaps"]]
             print(f"    gaps of {gaps} s, {result['retried_batches']} retries")
@@ -210,69 +230,61 @@ def open_page(name):
     return done.stdout, [line for line in done.stderr.splitlines() if ":CONSOLE" in line]
 
 
-def check_pages():
-    loadgen("run", "run --rate 1000 --duration 2s")
-    loadgen("lz4", "run --rate 1000 --duration 2s --set compression=lz4 --set linger=5ms")
-    loadgen("sweep", f"sweep {BRIEF} --max-rate 4000")
-    execute(LOADGEN, "compare", "run.json", "lz4.json", "--html", "compare.html")
-    execute(LOADGEN, "compare", "sweep.json", "sweep.json", "--html", "compare-sweeps.html")
+@pytest.mark.ci
+def test_pages(address, pytestconfig):
+    """The pages of a run, a sweep and a comparison open in Chromium, offline and without console messages."""
+    tools.debian("chromium:chromium")
+    run_verified("run", "run --rate 1000 --duration 2s", address)
+    run_verified("lz4", "run --rate 1000 --duration 2s --set compression=lz4 --set linger=5ms", address)
+    run_verified("sweep", f"sweep {BRIEF} --max-rate 4000", address)
+    execute("loadgen", "compare", "run.json", "lz4.json", "--html", "compare.html")
+    execute("loadgen", "compare", "sweep.json", "sweep.json", "--html", "compare-sweeps.html")
     # A machine that is too slow for the rate gets no charts of latency.
     has_latency = "Latency is not compared" not in Path("compare.html").read_text()
     for name, charts in {"run": 5, "sweep": 4, "compare": 6 if has_latency else 3}.items():
         dom, messages = open_page(name)
         assert not messages, messages
         assert dom.count('<svg class="chart"') == charts and "NaN" not in dom, f"{name}.html has missing charts"
-        assert ('<svg class="heat"' in dom) == is_corelog() and "imited by" in dom, f"{name}.html has no verdict"
+        assert ('<svg class="heat"' in dom) != pytestconfig.option.kafka
+        assert "imited by" in dom, f"{name}.html has no verdict"
     Path("broken.html").write_text(Path("run.html").read_text().replace("<main>", '<main><img src="http://a.invalid">'))
     assert open_page("broken")[1], "a page with an external resource must cause a console message"
 
 
-def is_corelog():
-    return "--kafka" not in sys.argv
-
-
-@contextlib.contextmanager
-def tuned_broker(flags, parent=None, port=PORT + 30):
-    """Runs a broker with `flags`, and yields its address."""
-    words = f"--listen 127.0.0.1:{port} --http off --memory 1GiB --set {NO_REBALANCE_DELAY} {flags}".split()
-    with broker(lambda data: [BROKER, "--data-dir", data, *words], port, parent):
-        yield f"127.0.0.1:{port}"
-
-
-def check_tuning():
+@pytest.mark.ci
+def test_tuning():
+    """A run uses all of 16 shards, a comparison names the pinning, and a missing permission gives a note."""
     first, second = sorted(os.sched_getaffinity(0))[:2]
     with tuned_broker("--cores " + ",".join([f"{first},{second}"] * 8)) as address:
-        result = loadgen("sixteen", "run throughput --duration 3s", address)
+        result = run_verified("sixteen", "run throughput --duration 3s", address)
         shards = [core for core in result["cluster"]["cores"] if core["shard"] is not None]
         assert len(shards) == 16 and all(
             core["received_mb_per_s"] > 0 and core["appended_mb_per_s"] > 0 for core in shards
         )
-        narrow = loadgen("narrow", "run throughput --duration 1s --set autoSize=false", address)
+        narrow = run_verified("narrow", "run throughput --duration 1s --set autoSize=false", address)
         assert any("of 16 shards" in caveat for caveat in narrow["caveats"]), narrow["caveats"]
     for name, cores in {"one": f"{first}", "two": f"{first},{second}"}.items():
         Path("cores.toml").write_text(f'cores = "{cores}"\nspin-us = {int(name == "two")}\n')
         with tuned_broker("--config cores.toml") as address:
-            loadgen(name, f"sweep {BRIEF} --max-rate 2000", address)
-    output = execute(LOADGEN, "compare", "one.json", "two.json").stdout
+            run_verified(name, f"sweep {BRIEF} --max-rate 2000", address)
+    output = execute("loadgen", "compare", "one.json", "two.json").stdout
     assert re.search(f"pinning +1 shard on CPU {first}, .* 2 shards on CPUs {first}", output), output
     assert re.search("--spin-us +0 +1", output) and "--memory" not in output, output
     assert "no ratio for one: the sweep ended before saturation" in output and "×" not in output, output
-    with tuned_broker("--set authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer "
-                      f"--set allow.everyone.if.no.acl.found=true --cores {first}") as address:
-        execute(BROKER, *f"acl set --user other --cluster --operation describe -b {address}".split())
-        denied = loadgen("denied", f"run {BRIEF}", address)
-        assert denied["cluster"] is None and "needs Describe on the cluster" in denied["warnings"][0], denied[
-            "warnings"
-        ]
+    with tuned_broker(f"{AUTHORIZER} --set allow.everyone.if.no.acl.found=true --cores {first}") as address:
+        execute("corelog", *f"acl set --user other --cluster --operation describe -b {address}".split())
+        denied = run_verified("denied", f"run {BRIEF}", address)
+        assert denied["cluster"] is None and "needs Describe on the cluster" in denied["warnings"][0]
 
 
-def check_measure():
+@pytest.mark.ci
+def test_measure():
+    """`corelog tune --measure` gives flags and a page, and leaves nothing behind after Ctrl-C."""
     with tempfile.TemporaryDirectory() as scratch:
-        command = [BROKER, "tune", "--measure", "--scratch", scratch, "--rounds", "2", "--duration", "1s"]
+        command = ["corelog", "tune", "--measure", "--scratch", scratch, "--rounds", "2", "--duration", "1s"]
         # A shell starts a background job with SIGINT ignored, and children inherit that unless this process handles it.
         signal.signal(signal.SIGINT, signal.default_int_handler)
         two_cpus = {"preexec_fn": lambda: os.sched_setaffinity(0, sorted(os.sched_getaffinity(0))[:2])}
-        os.environ["PATH"] = f"{Path(LOADGEN).parent}:{os.environ['PATH']}"
         output = execute(*command, **two_cpus).stdout
         assert "--metadata-cores" in output and "imited by" in Path("corelog-tune.html").read_text(), output
         plans = ["--plan", "plain: --shards 1", "--plan", f"polling: --shards 1 --spin-us 50 --journal-dir {scratch}"]
@@ -282,7 +294,7 @@ def check_measure():
         with process(command, stderr=subprocess.PIPE, **two_cpus) as tune:
             wait_until("loadgen runs", lambda: list(Path(scratch).glob("*/loadgen.log")))
             tune.send_signal(signal.SIGINT)
-            assert tune.wait(TIMEOUT) == 130, tune.stderr.read()
+            assert tune.wait(TIMEOUT_S) == 130, tune.stderr.read()
         assert not os.listdir(scratch) and execute("pgrep", "-f", scratch, check=False).returncode == 1
         refused = execute(*command, "--html", "/proc/page.html", check=False).stderr
         assert "choose another --html" in refused and "Measuring" not in refused, refused
@@ -290,45 +302,46 @@ def check_measure():
         assert "is a broker's directory" in execute(*command, check=False).stderr
 
 
-def check_noise():
+@pytest.mark.manual
+def test_noise():
     """Counts the claims of `compare` about one broker: unchanged, and stopped for 30 % of the time."""
-    port = PORT + 40
-    load = (f"run -b 127.0.0.1:{port} --rate 0 --duration 500ms -s partitionsPerTopic=1 -s subscriptionsPerTopic=0 "
+    load = ("run --rate 0 --duration 500ms -s partitionsPerTopic=1 -s subscriptionsPerTopic=0 "
             "-s maxInFlight=1 -s batchSize=1KiB --quiet --json")
 
     def run(file, stopped_pid):
         file.parent.mkdir(parents=True, exist_ok=True)
-        with process([LOADGEN, *load.split(), file], stdout=subprocess.DEVNULL) as child:
+        with process(["loadgen", *load.split(), file, "-b", node.address], stdout=subprocess.DEVNULL) as child:
             while stopped_pid and child.poll() is None:
                 for action, seconds in ((signal.SIGSTOP, 0.03), (signal.SIGCONT, 0.07)):
                     os.kill(stopped_pid, action)
                     time.sleep(seconds)
-            assert child.wait(TIMEOUT) == 0
+            assert child.wait(TIMEOUT_S) == 0
 
     def claims(trials, name, pattern):
-        outputs = [execute(LOADGEN, "compare", f"noise-{it}/base", f"noise-{it}/{name}").stdout for it in range(trials)]
+        pairs = [(f"noise-{it}/base", f"noise-{it}/{name}") for it in range(trials)]
+        outputs = [execute("loadgen", "compare", *it).stdout for it in pairs]
         return sum(bool(re.search(pattern, " ".join(output.split()))) for output in outputs)
 
-    with tempfile.TemporaryDirectory() as data, Broker(corelog(data, f"--listen 127.0.0.1:{port}"), "noise.log") as it:
-        it.wait_until_listening(port)
+    with running_node(ONE_CORE) as node:
         for trial in range(20):
             for number in range(6):
                 for name in ["base", "same", "slow"][:3 if trial < 10 else 2]:
-                    run(Path(f"noise-{trial}/{name}/{number}.json"), it.process.pid if name == "slow" else None)
+                    run(Path(f"noise-{trial}/{name}/{number}.json"), node.process.pid if name == "slow" else None)
     wrong = claims(20, "same", "(better|worse) than")
     found = claims(10, "slow", "worse than base in rate")
-    print(f"  {wrong} of 20 equal brokers differ, and {found} of 10 slower ones are found", flush=True)
+    print(f"  {wrong} of 20 equal brokers differ, and {found} of 10 slower ones are found")
     assert wrong <= 2 and found >= 9
 
 
-def check_verdicts():
+@pytest.mark.manual
+def test_verdicts():
     """Stages each limit on two CPUs. The broker has the first, unless a case says otherwise."""
     first, second = sorted(os.sched_getaffinity(0))[:2]
     wrong = []
 
     def expect(resource, address, options):
-        limit = loadgen(resource, f"run throughput --duration 4s --cores {second} {options}", address)["limit"]
-        print(f"    {limit['resource']}: {limit['evidence']}", flush=True)
+        limit = run_verified(resource, f"run throughput --duration 4s --cores {second} {options}", address)["limit"]
+        print(f"    {limit['resource']}: {limit['evidence']}")
         wrong.extend([resource] if limit["resource"] != resource else [])
 
     # The broker decompresses every batch, which costs loadgen less than it costs the broker.
@@ -346,51 +359,24 @@ def check_verdicts():
     assert not wrong, f"wrong verdicts: {wrong}"
 
 
-def check_p50():
+@pytest.mark.manual
+def test_p50(address):
     """Both tools use one idempotent producer, acks=all, 16 KiB batches, one partition, and no consumer.
 
     They run at the same time, so that they see the same disturbances. Kafka's tool reports whole milliseconds.
     """
     rate, seconds, medians = 500, 30, []
-    execute(LOADGEN, "produce", "-b", ADDRESS, "--topic", "p50", "--create", "1", "--records", "1")
+    execute("loadgen", "produce", "-b", address, "--topic", "p50", "--create", "1", "--records", "1")
     for linger in (0, 20):
-        java = f"""-XX:TieredStopAtLevel=1 org.apache.kafka.tools.ProducerPerformance --topic p50 --record-size 100
-            --num-records {rate * seconds} --throughput {rate} --producer-props bootstrap.servers={ADDRESS} acks=all
+        arguments = f"""org.apache.kafka.tools.ProducerPerformance --topic p50 --record-size 100
+            --num-records {rate * seconds} --throughput {rate} --producer-props bootstrap.servers={address} acks=all
             linger.ms={linger} batch.size=16384"""
         run = f"""run --rate {rate} --duration {seconds} -s messageSize=100 -s partitionsPerTopic=1
             -s subscriptionsPerTopic=0 -s linger={linger}ms -s batchSize=16KiB"""
-        with process(JAVA + java.split(), stdout=subprocess.PIPE) as tool:
-            execute(*loadgen_command("p50", run, ADDRESS))
-            theirs = int(re.search(r"(\d+) ms 50th", tool.communicate(timeout=TIMEOUT)[0])[1])
+        with process(java(f"{tools.kafka_jars()}/*") + arguments.split(), stdout=subprocess.PIPE) as tool:
+            execute(*loadgen_command("p50", run, address))
+            theirs = int(re.search(r"(\d+) ms 50th", tool.communicate(timeout=TIMEOUT_S)[0])[1])
         ours = json.loads(Path("p50.json").read_text())["latency"]["p50_ms"]
-        print(f"  linger {linger} ms: loadgen {ours:.2f} ms, kafka-producer-perf-test {theirs} ms", flush=True)
+        print(f"  linger {linger} ms: loadgen {ours:.2f} ms, kafka-producer-perf-test {theirs} ms")
         medians.append((ours, theirs))
     assert all(abs(ours - theirs) <= max(1, theirs / 4) for ours, theirs in medians), "the medians differ too much"
-
-
-def main():
-    checks = {"workloads": check_workloads, "space": check_space, "security": check_security,
-              "failover": check_failover, "pages": check_pages, "tuning": check_tuning, "measure": check_measure,
-              "verdicts": check_verdicts, "noise": check_noise, "p50": check_p50}
-    parser = argparse.ArgumentParser(prog="loadgen.sh", description="The top of loadgen.sh describes the checks.")
-    parser.add_argument("--kafka", action="store_true")
-    parser.add_argument("--keep", metavar="DIR")
-    need_idle_machine = ("noise", "p50", "verdicts")
-    parser.add_argument("checks", nargs="*", default=[name for name in checks if name not in need_idle_machine])
-    options = parser.parse_args()
-    if not set(options.checks) <= set(checks):
-        parser.error(f"choose from {', '.join(checks)}")
-    exit_on_sigterm()
-    with tempfile.TemporaryDirectory() as scratch:
-        os.makedirs(options.keep or scratch, exist_ok=True)
-        os.chdir(options.keep or scratch)
-        with broker(kafka if options.kafka else corelog, PORT):
-            wait_until("the broker is active", lambda: metadata()["Brokers"])
-            for name in options.checks:
-                began = time.monotonic()
-                checks[name]()
-                print(f"{name}: passed after {time.monotonic() - began:.0f} s", flush=True)
-
-
-if __name__ == "__main__":
-    main()

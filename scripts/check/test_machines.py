@@ -1,4 +1,8 @@
-"""Implements machines.sh. Each case runs in its own network, mount and process namespaces."""
+"""Checks loadgen, mirrors and the default layout with brokers on other machines, which are network namespaces.
+
+The data is in memory. Needs writable control groups, FUSE and loop devices. The checks of loadgen's verdict and of the
+layout need two idle CPUs.
+"""
 
 import contextlib
 import json
@@ -7,20 +11,21 @@ import re
 import shutil
 import signal
 import subprocess
-import sys
 import threading
 import time
 import uuid
 from pathlib import Path
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
-from brokers import TIMEOUT_S, Broker, Cluster, Failure, controller_list, exit_on_sigterm, wait_until
-from namespaces import CLIENTS, WITH_PARENT, Network, address
+import pytest
+import tools
+from brokers import TIMEOUT_S, Broker, Cluster, Failure, controller_list, wait_until
+from check import work_folder
+from namespaces import CLIENTS, Network, address
 from slow_disk import SlowDisk, mount_xfs, serve_cloud_volume
+from tools import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
-BROKER = os.environ["BROKER"]
-LOADGEN = os.environ["LOADGEN"]
+pytestmark = [pytest.mark.nightly, pytest.mark.root, pytest.mark.measuring]
+
 BROKER_CPU, LOAD_CPU = sorted(os.sched_getaffinity(0))[:2]
 NODES = (1, 2, 3)
 SMALL_NODE = {"CORELOG_CORES": str(BROKER_CPU), "CORELOG_MEMORY": "256MiB", "CORELOG_JOURNAL": "64MiB"}
@@ -46,7 +51,7 @@ class Lab(Cluster):
     """Machines with the names host1, host2 and so on. Works in the current directory."""
 
     def __init__(self, cleanup):
-        super().__init__(BROKER, command_log="commands.log")
+        super().__init__("corelog", command_log="commands.log")
         self.cleanup = cleanup
         self.network = Network((), cleanup)
         self.ips = {}
@@ -75,7 +80,7 @@ class Lab(Cluster):
         self.start(node).wait_until_started()
 
     def broker(self, node, flags, prefix=()):
-        command = [*self.network.prefix(node), *prefix, BROKER, "--insecure", *flags.split()]
+        command = [*self.network.prefix(node), *prefix, "corelog", "--insecure", *flags.split()]
         command += ["--set", "group.initial.rebalance.delay.ms=0", "--set", "offsets.topic.num.partitions=3"]
         return Broker(command, f"node-{node}.log", env=os.environ | SMALL_NODE)
 
@@ -109,7 +114,7 @@ class Lab(Cluster):
 
     def load(self, options):
         words = f"run -b host1:9092 --cores {LOAD_CPU} --json report.json --html report.html {options}"
-        return self.spawn("loadgen", [LOADGEN, *words.split()])
+        return self.spawn("loadgen", ["loadgen", *words.split()])
 
     def verdict(self, options):
         limit = result_of(self.load(options), 0)["limit"]
@@ -119,6 +124,17 @@ class Lab(Cluster):
     def expect(self, resource, broker, options):
         limit = self.verdict(options)
         assert limit["resource"] == resource and f"broker {broker}" in limit["evidence"].lower()
+
+
+@pytest.fixture(scope="session")
+def packages():
+    tools.debian("cc:gcc", "mkfs.ext4:e2fsprogs", "mkfs.xfs:xfsprogs")
+
+
+@pytest.fixture
+def lab(corelog, loadgen, packages, tmp_path, monkeypatch, isolated, cleanup):
+    work_folder.enter(tmp_path, monkeypatch, corelog=corelog, loadgen=loadgen)
+    return Lab(cleanup)
 
 
 def result_of(load, status):
@@ -146,12 +162,16 @@ def finish_unharmed(lab, load):
     print(f"  loadgen verified {result['records']} records, with a longest gap of {longest_gap_s(result):.1f} s")
 
 
-def new_addresses(lab):
+def test_new_addresses(lab):
+    """loadgen, a mirror and the command line pass a rolling restart that changes every IP address.
+
+    Each knows one bootstrap server, and a stopped broker's name does not resolve.
+    """
     lab.launch(NODES)
     Path("mirrors").mkdir(0o700)
     Path("mirrors/m.properties").touch(0o600)
     Path("mirrors/m.properties").write_text("bootstrap.servers=host1:9092\n")
-    standby = lab.cleanup.enter_context(Cluster(BROKER, {1: "127.0.0.1:9092"}, command_log="commands.log"))
+    standby = lab.cleanup.enter_context(Cluster("corelog", {1: "127.0.0.1:9092"}, command_log="commands.log"))
     standby.start(1, lab.broker(CLIENTS, "--data-dir data/standby --mirror-dir mirrors")).wait_until_started()
     lab.run("topic create orders -p 3 -r 3")
     standby.run("mirror create m --topics orders")
@@ -181,7 +201,8 @@ def new_addresses(lab):
     print("  " + standby.run("mirror verify m").strip().replace("\n", " "))
 
 
-def vanished_host(lab):
+def test_vanished_host(lab):
+    """The only broker loses its address without closing a connection, and returns at another one."""
     lab.launch_alone()
     load = lab.load("--rate 100 --warmup 0 --duration 1h")
     wait_for_progress(load)
@@ -194,7 +215,8 @@ def vanished_host(lab):
     finish_unharmed(lab, load)
 
 
-def stall(lab):
+def test_stall(lab):
+    """A stall until the end of a run is a gap, and its records are unacknowledged."""
     lab.launch_alone()
     load = lab.load("--rate 100 --warmup 0 --duration 10s --timeout 12s --keep-topics")
     load.wait_until("an acknowledgement", lambda: re.search(r"\d s +[1-9]\d* records/s", load.printed()))
@@ -205,15 +227,14 @@ def stall(lab):
     assert 0 < result["unacknowledged_records"] == 1000 - result["records"]
 
 
-def benchmark(lab):
+def test_benchmark(lab):
+    """The commands of the benchmark's page give one report, at a low rate."""
     hosts = range(1, 8)
     lab.add_machines(hosts)
-    Path("bin").mkdir()
-    Path("bin/corelog").symlink_to(BROKER)
-    Path("bin/loadgen").symlink_to(LOADGEN)
     for host in hosts:
         Path(f"data/host{host}").mkdir()
-        Path(f"data/host{host}/net").symlink_to(lab.network.namespaces[host])
+        Path(f"data/host{host}/net").touch()
+        subprocess.run(["mount", "--bind", lab.network.namespaces[host], f"data/host{host}/net"], check=True)
     names, start, run, stop = re.findall(r"```sh\n(.*?)```", (ROOT / "server/docs/benchmarking.md").read_text(), re.S)
     setup = """
         ssh() ( [ $1 != -n ] || shift; cd data/$1; nsenter --net=net sh -c "$2" )
@@ -222,8 +243,9 @@ def benchmark(lab):
     """
     again = "mv report.json first.json\n" + run.replace("million-100", "million-288")
     script = "\n".join([names, setup, start, run, again, stop])
-    environment = os.environ | SMALL_NODE | {"PATH": f"{Path('bin').resolve()}:{os.environ['PATH']}"}
-    with Broker(["bash", "-ec", script], "page.log", env=environment) as shell:
+    # The brokers of a failed script end with its process namespace.
+    command = ["unshare", "--pid", "--mount-proc", "--kill-child", "bash", "-ec", script]
+    with Broker(command, "page.log", env=os.environ | SMALL_NODE) as shell:
         assert shell.process.wait(2 * TIMEOUT_S) == 0, shell.printed()[-2000:]
     for name, partitions in {"first.json": 100, "report.json": 288}.items():
         result = json.loads(Path(name).read_text())
@@ -232,24 +254,25 @@ def benchmark(lab):
         print(f"  {partitions} partitions: {result['limit']['evidence']}")
 
 
-def healthy(lab):
+def test_healthy(lab):
     lab.launch_alone()
     assert lab.verdict(COSTLY)["resource"] not in INTERFERENCE
 
 
-def healthy_cluster(lab):
+def test_healthy_cluster(lab):
     lab.launch(NODES)
     assert lab.verdict(REPLICATED)["resource"] not in INTERFERENCE
 
 
-def other_programs(lab):
+def test_other_programs(lab):
     lab.launch_alone()
     lab.occupy_broker_cpu()
     lab.expect("other_programs", 1, COSTLY)
     assert f"other programs on CPU {BROKER_CPU}" in Path("report.html").read_text()
 
 
-def stolen_time(lab):
+def test_stolen_time(lab):
+    """A process takes the CPU, and the broker's /proc/stat shows that time as stolen."""
     Path("stat").write_text(Path("/proc/stat").read_text())
     lab.launch_alone(with_mount("stat", "/proc/stat"))
     hypervisor = lab.occupy_broker_cpu()
@@ -283,7 +306,7 @@ def control_group(lab, cpus):
     return group / "cgroup.procs"
 
 
-def cpu_quota(lab):
+def test_cpu_quota(lab):
     processes = control_group(lab, 0.2)
     lab.launch_alone()
     processes.write_text(str(lab.nodes[1].process.pid))
@@ -297,17 +320,18 @@ def total_rate(prefixes):
         for port, prefix in zip(ports, prefixes, strict=True):
             flags = f"--listen 127.0.0.1:{port} --http off --data-dir data/{port} --memory 256MiB --journal 64MiB"
             running.callback(shutil.rmtree, f"data/{port}")
-            running.enter_context(Broker([*prefix, BROKER, *flags.split()], f"node-{port}.log")).wait_until_started()
+            running.enter_context(Broker([*prefix, "corelog", *flags.split()], f"node-{port}.log")).wait_until_started()
         loads = []
         for port in ports:
             words = f"run -b 127.0.0.1:{port} --json {port}.json {COSTLY}"
-            loads.append(running.enter_context(Broker([LOADGEN, *words.split()], f"loadgen-{port}.log")))
+            loads.append(running.enter_context(Broker(["loadgen", *words.split()], f"loadgen-{port}.log")))
         for load in loads:
             assert load.process.wait(TIMEOUT_S) == 0, load.printed()[-2000:]
         return sum(json.loads(Path(f"{port}.json").read_text())["records_per_s"] for port in ports)
 
 
-def two_quotas(lab):
+def test_two_quotas(lab):
+    """Two brokers with a quota of one CPU each reach 0.9 of the rate that they have with a CPU each."""
     quotas = [["sh", "-c", f'echo $$ >{control_group(lab, 1)} && exec "$@"', "sh"] for _ in range(2)]
     own_cpus = [["taskset", "-c", cpu] for cpu in (BROKER_CPU, LOAD_CPU)]
     ratios = sorted(total_rate(quotas) / total_rate(own_cpus) for _ in range(3))
@@ -315,13 +339,13 @@ def two_quotas(lab):
     assert ratios[1] >= 0.9
 
 
-def slow_link(lab):
+def test_slow_link(lab):
     lab.launch(NODES)
     with lab.network.narrow_downlink(3, 4):
         lab.expect("slow_replica", 3, REPLICATED)
 
 
-def slow_disk(lab):
+def test_slow_disk(lab):
     disk = SlowDisk(Path("data/disk").resolve(), 2048, lab.cleanup)
     lab.launch(NODES, last_disk=disk.path)
     with disk.slowed(flush_ms=20):
@@ -335,12 +359,13 @@ def default_broker(cpus, data):
     if not library.exists():
         subprocess.run(["cc", "-shared", "-fPIC", ROOT / "scripts/check/many-cpus.c", "-o", library], check=True)
     environment = os.environ | {"LD_PRELOAD": str(library), "CPUS": str(cpus)}
-    with Broker([BROKER, "--data-dir", data], "node.log", env=environment) as broker:
+    with Broker(["corelog", "--data-dir", data], "node.log", env=environment) as broker:
         broker.wait_until_started()
         yield broker, int(re.search(r"listening on .* (\d+) shards", broker.printed())[1])
 
 
-def iops_limit(lab):
+def test_iops_limit(lab):
+    """On a cloud volume, 32 emulated CPUs add little latency. The volume and the load are slowed ten times."""
     image = Path("data/image").resolve()
     volume = Path("data/volume").resolve()
     volume.mkdir()
@@ -350,7 +375,7 @@ def iops_limit(lab):
     shards = {}
     for cpus in (2, 32):
         with default_broker(cpus, volume / str(cpus)) as (_, shards[cpus]):
-            load = lab.spawn("loadgen", [LOADGEN, *"run keyed --rate 5k --duration 20s --json report.json".split()])
+            load = lab.spawn("loadgen", ["loadgen", *"run keyed --rate 5k --duration 20s --json report.json".split()])
             medians[cpus] = result_of(load, 0)["latency"]["p50_ms"]
         print(f"  {cpus} CPUs: {shards[cpus]} shards, a median of {medians[cpus]:.1f} ms")
     assert medians[32] <= 1.5 * medians[2]
@@ -358,37 +383,10 @@ def iops_limit(lab):
         assert shards_after_kill == shards[32] and "measured the disk" not in broker.printed(), broker.printed()
 
 
-def no_iops_limit(lab):
+def test_no_iops_limit(lab):
+    """Ten new nodes with 32 emulated CPUs on the disk of tmp_path keep every shard."""
     for _ in range(10):
         with default_broker(32, "node") as (broker, _):
             print("  " + re.search(r"measured the disk.*", broker.printed())[0])
             assert "network core" not in broker.printed()
         shutil.rmtree("node")
-
-
-def main():
-    functions = [new_addresses, vanished_host, stall, benchmark, healthy, healthy_cluster, other_programs, stolen_time,
-                 cpu_quota, two_quotas, slow_link, slow_disk, iops_limit, no_iops_limit]
-    cases = {it.__name__.replace("_", "-"): it for it in functions}
-    names = sys.argv[1:] or list(cases)
-    exit_on_sigterm()
-    if names[0] == "--inside":
-        with contextlib.ExitStack() as cleanup:
-            cases[names[1]](Lab(cleanup))
-        return
-    if not set(names) <= set(cases):
-        sys.exit(f"choose from {', '.join(cases)}")
-    isolated = [*WITH_PARENT, "unshare", "--net", "--pid", "--mount-proc", "--kill-child=TERM"]
-    has_failed = False
-    for name in names:
-        out = Path(os.environ["OUT"], name)
-        shutil.rmtree(out, ignore_errors=True)
-        out.mkdir(parents=True)
-        status = subprocess.call([*isolated, sys.executable, "-B", "-u", __file__, "--inside", name], cwd=out)
-        print(f"{name}: FAILED; see {out}" if status else f"{name}: passed")
-        has_failed |= status != 0
-    sys.exit(int(has_failed))
-
-
-if __name__ == "__main__":
-    main()

@@ -1,22 +1,23 @@
-"""Copies, verifies and promotes a source with Redpanda's versions, configs and gaps. Run it through redpanda.sh."""
+"""Runs the commands of a migration against an imitation of Redpanda.
+
+The source is a Corelog node behind a proxy, which gives it Redpanda's versions, configs and gaps.
+"""
 
 import socketserver
 import struct
-import subprocess
-import sys
-import tempfile
 import threading
 import time
 from contextlib import closing, suppress
-from pathlib import Path
 
+import pytest
 import schema
 import wire
-from brokers import TIMEOUT_S, Broker, Cluster, exit_on_sigterm, free_port, wait_until
+from brokers import TIMEOUT_S, Broker, wait_until
 from confluent_kafka import Producer
+from local_cluster import SMALL_NODE, LocalCluster
 
-BINARY = sys.argv[1]
-SOURCE, PROXY, MIRROR = free_port(), free_port(), free_port()
+pytestmark = pytest.mark.nightly
+
 TOPICS = {"orders": "delete", "prices": "compact"}
 MAX_VERSIONS = {"Fetch": 11, "Metadata": 8, "ListOffsets": 4, "OffsetFetch": 7}
 CONFIGS = {"delete.retention.ms": "-1", "flush.bytes": "262144", "redpanda.remote.write": "true",
@@ -35,14 +36,14 @@ def without_hidden(records):
     return kept
 
 
-def rewrite(name, response):
+def rewrite(name, response, proxy_port):
     if name == "ApiVersions":
         for api in response["ApiKeys"]:
             api["MaxVersion"] = MAX_VERSIONS.get(NAMES[api["ApiKey"]], api["MaxVersion"])
         response.pop("SupportedFeatures", None)
     elif name == "Metadata":
         response["ClusterId"] = "redpanda.3f1c7a52-9b0e-4d6a-8c44-0a5e2b7d91f3"
-        response["Brokers"][0]["Port"] = PROXY
+        response["Brokers"][0]["Port"] = proxy_port
     elif name == "DescribeConfigs":
         for result in response["Results"]:
             configs = CONFIGS | {"cleanup.policy": TOPICS.get(result["ResourceName"], "delete")}
@@ -57,14 +58,14 @@ def rewrite(name, response):
 
 class Proxy(socketserver.StreamRequestHandler):
     def handle(self):
-        with suppress(ConnectionError, EOFError), closing(wire.Client(SOURCE)) as source:
+        with suppress(ConnectionError, EOFError), closing(wire.Client(self.server.source_port)) as source:
             while size := self.rfile.read(4):
                 request = self.rfile.read(int.from_bytes(size))
                 key, version = struct.unpack_from(">hh", request)
                 name = NAMES[key]
                 api = wire.APIS[name]
                 source.socket.sendall(size + request)
-                response = rewrite(name, source.response(name, version))
+                response = rewrite(name, source.response(name, version), self.server.server_address[1])
                 head = request[4:8] + b"\0" * (version >= api.flexible and name != "ApiVersions")
                 frame = head + schema.Writer(api, version, api.response).struct("", response)
                 self.wfile.write(len(frame).to_bytes(4) + frame)
@@ -78,12 +79,27 @@ def begin(producer, values):
         assert producer.flush(TIMEOUT_S) == 0
 
 
-def migrate(cluster):
-    client = wire.Client(SOURCE)
+@pytest.fixture
+def source(corelog, tmp_path):
+    """Also writes the properties of the mirror `old`, with the address of the proxy."""
+    with (
+        LocalCluster(corelog, tmp_path, SMALL_NODE, name="source") as source,
+        socketserver.ThreadingTCPServer(("127.0.0.1", 0), Proxy) as proxy,
+    ):
+        proxy.daemon_threads = True
+        proxy.source_port = source.nodes[0].port
+        (tmp_path / "old.properties").write_text(f"bootstrap.servers=127.0.0.1:{proxy.server_address[1]}\n")
+        threading.Thread(target=proxy.serve_forever, daemon=True).start()
+        yield source
+        proxy.shutdown()
+
+
+def test_redpanda(corelog, source, tmp_path, cleanup):
+    cluster = cleanup.enter_context(LocalCluster(corelog, tmp_path, f"{SMALL_NODE} --mirror-dir {tmp_path}"))
+    client = wire.Client(source.nodes[0].port)
     for topic in [*TOPICS, "_redpanda.audit_log"]:
         client.create(topic, 1)
-    producer = Producer({"bootstrap.servers": f"127.0.0.1:{SOURCE}", "transactional.id": "shop", "log_level": 0,
-                         "transaction.timeout.ms": 600_000})
+    producer = Producer(source.client | {"transactional.id": "shop", "transaction.timeout.ms": 600_000})
     producer.init_transactions(TIMEOUT_S)
     begin(producer, [b"one", b"two"])
     producer.commit_transaction(TIMEOUT_S)
@@ -91,7 +107,6 @@ def migrate(cluster):
     producer.abort_transaction(TIMEOUT_S)
 
     created = cluster.attempt("mirror create old --topics .* --groups .*")
-    print(created.stderr + created.stdout, end="")
     assert "2 matching topics" in created.stdout and "whole history" in created.stderr
     cluster.run("mirror sync old")
     described = cluster.run("topic describe prices --json")
@@ -103,37 +118,11 @@ def migrate(cluster):
     begin(producer, [])
     verified = cluster.run("mirror verify old")
     assert "Compared 14 offsets" in verified, verified
-    promotion = subprocess.Popen(cluster.command("mirror promote old --unfenced --yes"))
-    try:
+    with Broker(cluster.command("mirror promote old --unfenced --yes"), tmp_path / "promote.log") as promotion:
         wait_until("the remedy", lambda: "open transactions" in cluster.attempt("mirror status old --json").stdout)
         producer.abort_transaction(TIMEOUT_S)
-        assert promotion.wait(TIMEOUT_S) == 0
-    finally:
-        promotion.kill()
+        assert promotion.process.wait(TIMEOUT_S) == 0
     verified = cluster.run("mirror verify old")
     assert "Compared 20 offsets" in verified, verified
     cluster.run("topic produce orders", input="three\n")
     assert cluster.run("topic consume orders --from 0 --until 12").split() == ["one", "two", "three"]
-    print(verified, end="")
-
-
-def main():
-    exit_on_sigterm()
-    proxy = socketserver.ThreadingTCPServer(("127.0.0.1", PROXY), Proxy)
-    proxy.daemon_threads = True
-    threading.Thread(target=proxy.serve_forever, daemon=True).start()
-    with tempfile.TemporaryDirectory() as work, Cluster(BINARY, {"mirror": f"127.0.0.1:{MIRROR}"}) as cluster:
-        Path(work, "old.properties").write_text(f"bootstrap.servers=127.0.0.1:{PROXY}\n")
-        for name, port in {"source": SOURCE, "mirror": MIRROR}.items():
-            command = [BINARY, "--data-dir", Path(work, name), "--listen", f"127.0.0.1:{port}", "--http", "off",
-                       "--shards", 1, "--memory", "256MiB", "--journal", "32MiB", "--mirror-dir", work]
-            cluster.start(name, Broker(command, Path(work, f"{name}.log"))).wait_until_started()
-        try:
-            migrate(cluster)
-        except BaseException:
-            cluster.print_logs(10)
-            raise
-
-
-if __name__ == "__main__":
-    main()

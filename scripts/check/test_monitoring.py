@@ -1,10 +1,9 @@
-"""Checks the metrics, the alert rules, the runbook and the dashboard. Run it through monitoring.sh.
+"""Checks the metrics, the alert rules, their entries in troubleshooting.md and the dashboard.
 
 A Prometheus with the configuration of the monitoring guide watches a cluster that goes through a series of faults. Each
 state lists expectations, and lasts until all of them hold at once.
 """
 
-import contextlib
 import json
 import math
 import os
@@ -13,34 +12,28 @@ import secrets
 import shutil
 import ssl
 import subprocess
-import sys
-import tempfile
 import time
 import urllib.error
 import urllib.parse
 import urllib.request
-from pathlib import Path
 
+import pytest
+import tools
 import wire
-from brokers import Broker, Cluster, controller_list, eventually, exit_on_sigterm, free_port
+from brokers import Broker, eventually, free_port
 from confluent_kafka import Consumer, Producer
 from confluent_kafka.admin import AdminClient, NewTopic
+from local_cluster import SMALL_NODE, LocalCluster
 from slow_nodes import pausing
+from tools import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
+pytestmark = pytest.mark.ci
+
 FILES = ROOT / "server" / "deploy" / "monitoring"
 DASHBOARD = json.loads((FILES / "dashboard.json").read_text())
 TILES = {panel["title"]: panel for panel in DASHBOARD["panels"] if panel["type"] == "stat"}
-BROKER = os.environ["BROKER"]
-NODES = range(3)
-PORTS = [free_port() for _ in NODES]
-METRICS = [f"127.0.0.1:{free_port()}" for _ in NODES]
 PROMETHEUS = f"127.0.0.1:{free_port()}"
-# The source of the cluster's mirror. It is also the example of an idle single node without TLS or a remote store.
-SOURCE = f"127.0.0.1:{free_port()}"
-SOURCE_METRICS = f"127.0.0.1:{free_port()}"
 SOURCE_JOB = "corelog-single"
-CLIENT = {"bootstrap.servers": ",".join(f"127.0.0.1:{port}" for port in PORTS), "log_level": 0}
 # A group name is any text, and must not be able to break the exposition format.
 GROUP = 'slow "group"\\\n'
 TIMEOUT_S = 240
@@ -52,8 +45,15 @@ FAULT_ALERTS = ["RemoteStalled", "BrokerDegraded", "NodeDown", "OfflinePartition
 RATE_INTERVAL = "1m"
 
 
-def run(*command, **options):
-    subprocess.run(list(map(str, command)), check=True, **options)
+@pytest.fixture(scope="module")
+def prometheus_tools():
+    # Up to Debian 12, the package prometheus also has promtool.
+    tools.unpack_debian("prometheus", "prometheus")
+    tools.unpack_debian("promtool", "promtool")
+
+
+def promtool(*arguments, **options):
+    subprocess.run(["promtool", *arguments], check=True, **options)
 
 
 def get(url, context=None):
@@ -67,18 +67,26 @@ def query(expression):
         body = get(f"http://{PROMETHEUS}/api/v1/query?" + urllib.parse.urlencode({"query": expression}))
     except urllib.error.HTTPError as error:
         if error.code != 503:
-            sys.exit(f"Prometheus rejects {expression}: {error.read().decode()}")
+            pytest.fail(f"Prometheus rejects {expression}: {error.read().decode()}")
         return []
     except urllib.error.URLError:
         return []
     return [sample for sample in json.loads(body)["data"]["result"] if math.isfinite(float(sample["value"][1]))]
 
 
-def check_rules():
-    """Checks that each alert passes a test and has a runbook entry. Returns the metrics that the alerts use."""
-    run("promtool", "check", "rules", FILES / "alerts.yml", FILES / "kafka-names.yml")
-    run("promtool", "test", "rules", FILES / "alerts.test.yml", FILES / "kafka-names.test.yml")
-    rules, tests = (FILES / "alerts.yml").read_text(), (FILES / "alerts.test.yml").read_text()
+@pytest.mark.parametrize("name", ["alerts.yml", "dashboard.json"])
+def test_chart_has_copy(name):
+    """A symbolic link would break every copy of the chart."""
+    copy = ROOT / "server/deploy/helm/monitoring" / name
+    assert copy.read_bytes() == (FILES / name).read_bytes(), f"copy {name} to {copy.parent}"
+
+
+def test_rules(prometheus_tools):
+    """Each alert passes a test and has a runbook entry."""
+    promtool("check", "rules", FILES / "alerts.yml", FILES / "kafka-names.yml")
+    promtool("test", "rules", FILES / "alerts.test.yml", FILES / "kafka-names.test.yml")
+    rules = (FILES / "alerts.yml").read_text()
+    tests = (FILES / "alerts.test.yml").read_text()
     page = (ROOT / "server" / "docs" / "troubleshooting.md").read_text()
     sections = page.split("\n## Alerts\n")[1].split("\n## ")[0].split("\n### ")[1:]
     runbook = dict(section.split("\n", 1) for section in sections)
@@ -88,7 +96,6 @@ def check_rules():
         assert f'alertname="{alert}"' in tests, f"{alert} has no test"
         assert f"troubleshooting.md#{alert.lower()}\n" in rules, f"{alert} does not link to its runbook entry"
         assert "`corelog " in runbook[alert], f"the runbook entry of {alert} names no command"
-    return sorted(set(re.findall(r"(?<!:)\b(?:corelog|process)_\w+", rules)))
 
 
 def panel_query(expression, job="corelog"):
@@ -159,14 +166,14 @@ def await_state(name, *expectations, meanwhile=lambda: None):
 
     begun = time.monotonic()
     assert eventually(is_reached, TIMEOUT_S, interval_s=2), f"in the state '{name}':\n  " + "\n  ".join(problems())
-    print(f"{name}: the dashboard and the alerts are as expected after {time.monotonic() - begun:.0f} s", flush=True)
+    print(f"{name}: the dashboard and the alerts are as expected after {time.monotonic() - begun:.0f} s")
 
 
 class Traffic:
     """A steady producer, a group that has stopped reading, and a transaction that stays open."""
 
-    def __init__(self):
-        self.admin = AdminClient(CLIENT)
+    def __init__(self, client):
+        self.admin = AdminClient(client)
         topics = [
             # The nodes do not check the retention during this run, so the group's lag soon exceeds it.
             NewTopic("orders", 6, 3, config={"retention.ms": "10000"}),
@@ -176,15 +183,15 @@ class Traffic:
         ]
         for created in self.admin.create_topics(topics).values():
             created.result()
-        self.producer = Producer(CLIENT)
+        self.producer = Producer(client)
         self.produce()
         self.consumer = Consumer(
-            {**CLIENT, "group.id": GROUP, "auto.offset.reset": "earliest", "enable.auto.commit": False}
+            {**client, "group.id": GROUP, "auto.offset.reset": "earliest", "enable.auto.commit": False}
         )
         self.consumer.subscribe(["orders"])
         assert self.consumer.consume(10, TIMEOUT_S), "the group received no records"
         self.consumer.commit(asynchronous=False)
-        self.transactional = Producer({**CLIENT, "transactional.id": "open", "transaction.timeout.ms": 900_000})
+        self.transactional = Producer({**client, "transactional.id": "open", "transaction.timeout.ms": 900_000})
         self.transactional.init_transactions(TIMEOUT_S)
         self.transactional.begin_transaction()
         self.transactional.produce("payments", b"undecided")
@@ -204,50 +211,45 @@ class Traffic:
             time.sleep(0.05)
 
 
-def start_nodes(folder, cluster):
-    """Starts three nodes, with metrics that are protected as in the guide."""
-    run(BROKER, "cert", folder / "certs", "--node", "127.0.0.1", stdout=subprocess.DEVNULL)
+def three_nodes(corelog, folder, source):
+    """Returns a cluster with metrics that are protected as in the guide."""
+    tools.run(corelog, "cert", folder / "certs", "--node", "127.0.0.1")
     (folder / "metrics.token").write_text(secrets.token_hex(16))
     (folder / "store").mkdir()
     (folder / "mirrors").mkdir()
-    (folder / "mirrors" / "backup.properties").write_text(f"bootstrap.servers={SOURCE}\n")
-    peers = {node: f"127.0.0.1:{free_port()}" for node in NODES}
+    (folder / "mirrors" / "backup.properties").write_text(f"bootstrap.servers={source.bootstrap()}\n")
     cpus = sorted(os.sched_getaffinity(0))
-    flags = f"""--controllers {controller_list(peers)} --memory 256MiB --journal 32MiB --cores {cpus[0]},{cpus[-1]}
+    flags = f"""--memory 256MiB --journal 32MiB --cores {cpus[0]},{cpus[-1]}
         --network-cores none --tls-cert certs/node-127.0.0.1.pem --tls-ca certs/ca.pem --metrics-auth metrics.token
         --mirror-dir mirrors --remote-store file://{folder}/store --set remote.log.manager.task.interval.ms=1000
         --set metrics.partitions.enable=true --set metrics.kafka.exporter.enable=true
         --set group.initial.rebalance.delay.ms=0 --set offsets.topic.num.partitions=3 --set default.replication.factor=3
         --set transaction.state.log.num.partitions=3 --set log.retention.check.interval.ms=3600000"""
-    for node in NODES:
-        own = f"""--node-id {node} --data-dir data{node} --listen {cluster.addresses[node]}
-            --cluster-listen {peers[node]} --http {METRICS[node]}"""
-        cluster.start(node, Broker([BROKER, *own.split(), *flags.split()], folder / f"node{node}.log", cwd=folder))
-    for broker in cluster.nodes.values():
-        broker.wait_until_started()
+    return LocalCluster(corelog, folder, flags, size=3, cwd=folder)
 
 
 def scrape(folder, node):
     headers = {"Authorization": f"Bearer {(folder / 'metrics.token').read_text()}"}
-    request = urllib.request.Request(f"https://{METRICS[node]}/metrics", headers=headers)
+    request = urllib.request.Request(f"https://{node.http}/metrics", headers=headers)
     return get(request, ssl.create_default_context(cafile=folder / "certs" / "ca.pem"))
 
 
-def single_node(folder):
-    """Its second listener has an OAuth signing key, because only such a listener has that metric."""
+def single_node(corelog, folder):
+    """Returns the source of the cluster's mirror, which is also the example of an idle node without TLS or a store.
+
+    Its second listener has an OAuth signing key, because only such a listener has that metric.
+    """
     (folder / "jwks.json").write_text(json.dumps({"keys": [{"kty": "RSA", "e": "AQAB", "n": "_" * 341 + "w"}]}))
-    flags = f"""--listen {SOURCE} --http {SOURCE_METRICS} --memory 256MiB --journal 32MiB --shards 1
-        --listen SASL_PLAINTEXT://127.0.0.1:0 --set sasl.enabled.mechanisms=OAUTHBEARER
+    flags = f"""{SMALL_NODE} --listen SASL_PLAINTEXT://127.0.0.1:0 --set sasl.enabled.mechanisms=OAUTHBEARER
         --set sasl.oauthbearer.jwks.endpoint.url=file:{folder}/jwks.json
         --set sasl.oauthbearer.expected.issuer=ours --set sasl.oauthbearer.expected.audience=ours"""
-    return Broker([BROKER, *flags.split(), "--data-dir", folder / "source"], folder / "source.log")
+    return LocalCluster(corelog, folder, flags, name="source")
 
 
-def create_mirror(folder, cluster):
+def create_mirror(folder, cluster, source):
     """The metrics of mirrors exist only while the cluster has a mirror."""
-    assert b"corelog_mirror_" not in scrape(folder, 0), "a node without a mirror has its metrics"
-    source = AdminClient({**CLIENT, "bootstrap.servers": SOURCE})
-    source.create_topics([NewTopic("archive", 1, 1)])["archive"].result()
+    assert b"corelog_mirror_" not in scrape(folder, cluster.nodes[0]), "a node without a mirror has its metrics"
+    source.run("topic create archive --partitions 1")
     cluster.run("mirror create backup --topics archive --groups .*")
 
 
@@ -257,7 +259,7 @@ def replace_once(pattern, replacement, text):
     return text
 
 
-def prometheus(folder):
+def prometheus(folder, cluster, source):
     """Returns a Prometheus with the guide's configuration, for this cluster's addresses, and a job for the single node.
 
     The alerts that the states expect fire without their delays, which alerts.test.yml covers. No alert outlasts its
@@ -271,14 +273,17 @@ def prometheus(folder):
     (folder / "kafka.yml").write_text(json.dumps({"groups": [{"name": "k", "interval": "5s", "rules": [KAFKA_ALERT]}]}))
     config = re.search(r"(?s)```yaml\n(.*?)```", (ROOT / "server" / "docs" / "monitoring.md").read_text())[1]
     config = replace_once(r"\[alerts.yml\]", "[alerts.yml, kafka-names.yml, kafka.yml]", config)
-    config = replace_once(r"targets: \[.*\]", json.dumps({"targets": METRICS, "labels": {"site": "east"}}), config)
-    single = {"job_name": SOURCE_JOB, "scrape_interval": "15s", "static_configs": [{"targets": [SOURCE_METRICS]}]}
+    targets = [node.http for node in cluster.nodes.values()]
+    config = replace_once(r"targets: \[.*\]", json.dumps({"targets": targets, "labels": {"site": "east"}}), config)
+    static_configs = [{"targets": [source.nodes[0].http]}]
+    single = {"job_name": SOURCE_JOB, "scrape_interval": "15s", "static_configs": static_configs}
     (folder / "prometheus.yml").write_text(f"{config}  - {json.dumps(single)}\n")
     flags = ["--config.file=prometheus.yml", "--storage.tsdb.path=tsdb", f"--web.listen-address={PROMETHEUS}"]
     return Broker(["prometheus", *flags], folder / "prometheus.log", cwd=folder)
 
 
-def check_healthy(folder, traffic, alert_metrics):
+def check_healthy(folder, cluster, traffic):
+    alert_metrics = set(re.findall(r"(?<!:)\b(?:corelog|process)_\w+", (FILES / "alerts.yml").read_text()))
     per_core = next(panel for panel in DASHBOARD["panels"] if panel["title"] == "Partitions per core")
     mean = panel_query(per_core["targets"][1]["expr"])
     shards = 'count by (instance) (corelog_core_role{role="shard"})'
@@ -313,10 +318,10 @@ def check_healthy(folder, traffic, alert_metrics):
         data(*graph_queries(), *alert_metrics),
         meanwhile=traffic.produce,
     )
-    for node in NODES:
+    for node in cluster.nodes.values():
         # promtool objects to the suffix of this optional name, which kafka_exporter has chosen.
         text = scrape(folder, node).replace(b"kafka_consumergroup_lag_sum", b"kafka_consumergroup_lag_summed")
-        run("promtool", "check", "metrics", input=text)
+        promtool("check", "metrics", input=text)
 
 
 def check_store_down(folder, traffic):
@@ -358,7 +363,7 @@ def check_node_down(cluster):
             f"{unclean_elections} == 0",
         ),
     )
-    client = wire.Client(PORTS[0])
+    client = wire.Client(cluster.nodes[0].port)
     move = {"Name": "lonely", "Partitions": [{"PartitionIndex": 0, "Replicas": [0]}]}
     client.request("AlterPartitionReassignments", 0, {"TimeoutMs": 30_000, "Topics": [move]})
     partition = {"Topic": "lonely", "Partitions": [0]}
@@ -402,31 +407,17 @@ def check_rule_health():
     assert not failed, f"Prometheus cannot evaluate these rules: {failed}"
 
 
-def main():
-    exit_on_sigterm()
-    alert_metrics = check_rules()
-    with contextlib.ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="corelog-monitoring-")))
-        cluster = stack.enter_context(Cluster(BROKER, {node: f"127.0.0.1:{PORTS[node]}" for node in NODES}))
-        try:
-            source = stack.enter_context(single_node(folder))
-            start_nodes(folder, cluster)
-            server = stack.enter_context(prometheus(folder))
-            source.wait_until_started()
-            create_mirror(folder, cluster)
-            traffic = Traffic()
-            server.wait_until("Prometheus", lambda: query("vector(1)"))
-            check_healthy(folder, traffic, alert_metrics)
-            check_rule_health()
-            check_store_down(folder, traffic)
-            check_slow_broker(cluster, traffic)
-            check_node_down(cluster)
-            check_outage(cluster, traffic)
-            check_rule_health()
-        except AssertionError:
-            cluster.print_logs()
-            raise
-
-
-if __name__ == "__main__":
-    main()
+def test_states(corelog, prometheus_tools, tmp_path, cleanup):
+    source = cleanup.enter_context(single_node(corelog, tmp_path))
+    cluster = cleanup.enter_context(three_nodes(corelog, tmp_path, source))
+    server = cleanup.enter_context(prometheus(tmp_path, cluster, source))
+    create_mirror(tmp_path, cluster, source)
+    traffic = Traffic(cluster.client)
+    server.wait_until("Prometheus", lambda: query("vector(1)"))
+    check_healthy(tmp_path, cluster, traffic)
+    check_rule_health()
+    check_store_down(tmp_path, traffic)
+    check_slow_broker(cluster, traffic)
+    check_node_down(cluster)
+    check_outage(cluster, traffic)
+    check_rule_health()

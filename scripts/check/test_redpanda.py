@@ -3,6 +3,7 @@
 The source is a Corelog node behind a proxy, which gives it Redpanda's versions, configs and gaps.
 """
 
+import json
 import socketserver
 import struct
 import threading
@@ -110,7 +111,8 @@ def test_redpanda(corelog, source, tmp_path, cleanup):
     assert "2 matching topics" in created.stdout and "whole history" in created.stderr
     cluster.run("mirror sync old")
     described = cluster.run("topic describe prices --json")
-    assert str(2**63 - 1) in described and "relaxed" not in described, described
+    assert str(2**63 - 1) in described and '"relaxed"' not in described, described
+    assert not json.loads(described)["durability"]["is_relaxed"]
 
     # The logs end with a gap below the last stable offset, as in older versions, and with one at that offset.
     for topic in TOPICS:

@@ -75,7 +75,7 @@ pub(crate) struct ConnectionArgs {
     #[serde(skip)]
     pub(crate) cluster: ClusterFlags,
     /// Fail the run if an acknowledgement, a new leader or a missing record takes longer than this
-    #[arg(long, alias = "ack-timeout", value_name = "TIME", default_value = "30s", value_parser = parse_positive_seconds)]
+    #[arg(long, value_name = "TIME", default_value = "30s", value_parser = parse_positive_seconds)]
     #[serde(rename = "ack_timeout")]
     pub(crate) timeout: f64,
     #[command(flatten)]

@@ -94,7 +94,7 @@ pub struct Serve {
     advertise: Vec<String>,
     /// HTTP address for the web console, the admin API (/api/v1), Prometheus metrics (/metrics) and health probes
     /// (/ready, /live), or off to disable them all [default: 127.0.0.1:9644, if the port is free]
-    #[arg(long, value_name = "HOST:PORT|off", alias = names::HTTP_ALIAS, help_heading = "Network")]
+    #[arg(long, value_name = "HOST:PORT|off", help_heading = "Network")]
     http: Option<String>,
     /// Whether the --http address serves the web console and the admin API. read-only rejects all changes, including
     /// new records [default: on, but beyond loopback only for callers who log in]
@@ -732,9 +732,6 @@ impl Serve {
         let mut entries =
             if self.has_properties_file() { credentials::properties::parse(file)? } else { read_toml(file)? };
         self.container.iter().try_for_each(|container| container.overlay(&mut entries))?;
-        if let Some(address) = entries.remove(names::HTTP_ALIAS) {
-            entries.entry("http".to_owned()).or_insert(address);
-        }
         let variables = self.environment.flags.clone().into_iter();
         entries.extend(variables.filter(|(flag, _)| !names::NOT_IN_FILE.contains(&flag.as_str())));
         Ok(entries)

@@ -16,7 +16,7 @@ const DEFAULT_BOOTSTRAP: &str = "127.0.0.1:9092";
 pub struct ClusterFlags {
     /// Brokers to connect to; the first reachable one is used. Also read from CORELOG_BOOTSTRAP or the context
     /// [default: 127.0.0.1:9092]
-    #[arg(long, short, global = true, alias = "bootstrap", value_name = "HOST:PORT,...", value_delimiter = ',')]
+    #[arg(long, short, global = true, value_name = "HOST:PORT,...", value_delimiter = ',')]
     #[arg(value_parser = parse_address)]
     pub bootstrap_server: Vec<String>,
     /// Kafka client properties file with the TLS and SASL settings. Also read from

@@ -107,7 +107,7 @@ fn with_names(command: Command) -> Command {
 
 /// Queries the cluster that the connection flags on the command line select.
 fn query(names: impl FnOnce(&AdminClient) -> AdminResult<Vec<String>>) -> Option<Vec<String>> {
-    const FLAGS: [&str; 5] = ["-b", "--bootstrap", "--bootstrap-server", "--command-config", "--context"];
+    const FLAGS: [&str; 4] = ["-b", "--bootstrap-server", "--command-config", "--context"];
     let (words, mut flags) = (words(), vec!["corelog"]);
     for (at, word) in words.iter().enumerate() {
         match word.split_once('=') {

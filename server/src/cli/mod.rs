@@ -111,7 +111,7 @@ Connect any Kafka client to the --listen address, or use the commands above:
   corelog topic consume greetings";
 
 /// The flags that select a cluster, which may also come before the subcommand.
-const CLUSTER_FLAGS: [&str; 5] = ["-b", "--bootstrap-server", "--bootstrap", "--command-config", "--context"];
+const CLUSTER_FLAGS: [&str; 4] = ["-b", "--bootstrap-server", "--command-config", "--context"];
 
 /// A Kafka-compatible broker that runs one thread per core and writes records to stable storage before acknowledging
 /// them.

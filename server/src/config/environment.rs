@@ -41,9 +41,6 @@ impl Environment {
         if let Some(levels) = own.remove(LOG_VARIABLE) {
             own.entry(variable_of("log-level")).or_insert(levels);
         }
-        if let Some(address) = own.remove(&variable_of(names::HTTP_ALIAS)) {
-            own.entry(variable_of("http")).or_insert(address);
-        }
         let mut flags = BTreeMap::new();
         for flag in names::flags().into_iter().filter(|flag| flag != NOT_IN_ENVIRONMENT) {
             if let Some((name, value)) = own.remove_entry(&variable_of(&flag)) {

@@ -10,9 +10,6 @@ use super::{Serve, kraft};
 /// The flags that the configuration file cannot set.
 pub(super) const NOT_IN_FILE: [&str; 5] = ["accept-loss", "check-config", "config", "kafka-image", "set"];
 
-/// Another name of `--http`, as a flag, a variable and a key in the configuration file. The help does not show it.
-pub(super) const HTTP_ALIAS: &str = "metrics";
-
 /// Returns the names of the broker's flags, without the leading dashes.
 pub(super) fn flags() -> Vec<String> {
     static FLAGS: LazyLock<Vec<String>> = LazyLock::new(|| {

@@ -272,19 +272,3 @@ fn parses_sizes() {
         assert!(parse_max_disk(bad).is_err(), "{bad}");
     }
 }
-
-#[test]
-fn metrics_is_an_alias_of_http_in_flags_variables_and_files() {
-    let port = |flags: &[&str], variables: &[(&str, &str)], file: &str| {
-        let cli = Cli::try_parse_from([&["corelog"], flags].concat()).expect("the flags are valid");
-        let variables = variables.iter().map(|(name, value)| (name.into(), value.into()));
-        let serve = cli.serve.with_environment(variables).expect("the variables are valid");
-        serve.settings(Some(file.as_bytes())).expect("the address is valid").http.map(|it| it.address.port())
-    };
-    let alias = ("CORELOG_METRICS", "127.0.0.1:2");
-    assert_eq!(port(&[], &[], "metrics = '127.0.0.1:1'"), Some(1));
-    assert_eq!(port(&[], &[], "metrics = '127.0.0.1:1'\nhttp = 'off'"), None);
-    assert_eq!(port(&[], &[alias], "http = '127.0.0.1:1'"), Some(2));
-    assert_eq!(port(&[], &[alias, ("CORELOG_HTTP", "127.0.0.1:3")], ""), Some(3));
-    assert_eq!(port(&["--metrics", "127.0.0.1:4"], &[("CORELOG_HTTP", "127.0.0.1:3")], ""), Some(4));
-}

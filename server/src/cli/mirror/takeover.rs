@@ -41,7 +41,7 @@ pub struct PromoteArgs {
     #[arg(long, conflicts_with_all = ["topics", "unfenced", "no_wait", "keep_deny", "drop_deny"])]
     cancel: bool,
     /// Return as soon as the promotion has started
-    #[arg(long, alias = "detach")]
+    #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
     denials: DenialArgs,

@@ -235,7 +235,7 @@ fn planted_bugs_of_relaxed_topics_are_found_by_scenarios() {
     use crate::replicated::gray::relaxed;
     assert_detected(&[
         (Bug::EarlyAckWithOneMember, relaxed::stop_the_only_follower, "the only copy"),
-        (Bug::EarlyAckWithoutFlag, relaxed::relax_a_topic_below_level_3, "without marks"),
+        (Bug::EarlyAckWithoutFlag, relaxed::relax_a_topic_without_receipts, "without marks"),
         (Bug::EarlyAckOfInternalBatch, crate::wire::share_groups::dead_letters::reject_into_relaxed_queue, "early"),
         (Bug::FetchReadsAcknowledged, relaxed::write_and_read_during_a_flush, "an unflushed record"),
         (Bug::LatestOffsetDoesNotWait, relaxed::write_and_read_during_a_flush, "the latest offset misses"),

@@ -15,6 +15,7 @@ pub(crate) mod gray;
 mod known;
 mod lag;
 mod load;
+mod migration;
 pub(crate) mod mirrored;
 mod nemesis;
 pub(crate) mod operations;

@@ -8,6 +8,9 @@
 //! - The two ends of an inter-node connection [negotiate](VersionOffer::negotiate) the version in which they encode
 //!   messages.
 //!
+//! A build reads the stored data of every version, but runs only from [`Version::OLDEST_RUNNING`] on. The controller
+//! raises a cluster that is below that version.
+//!
 //! Invariant: the formats of a released version never change. `engine/docs/formats.md` lists them and their tests.
 
 use std::fmt;
@@ -15,7 +18,7 @@ use std::fmt;
 /// The *format number*, which data directories, journals, checkpoints, metadata logs, inter-node frames, manifests and
 /// backups carry. A build refuses all of them if they have another number.
 ///
-/// This is the number of release 0.1.0. Every later release must read it, and must write it at [`Version::V1`].
+/// The stored data of all versions has this number, so every build must read it.
 pub const FORMAT: u16 = 13;
 
 /// The error for an intact file whose format number is not [`FORMAT`]. Such a file must not be repaired or replaced.
@@ -41,17 +44,19 @@ impl OtherFormat {
 pub struct Version(pub u8);
 
 impl Version {
-    /// The version of release 0.1.0. The frame header has its encoding in every version.
+    /// The first version. The frame header has its encoding in every version.
     pub const V1: Version = Version(1);
-    /// The version of release 0.2.0. `server/docs/upgrading.md` lists its additions.
+    /// Adds degraded brokers, address ranges in ACLs and reserved schema ids.
     pub const V2: Version = Version(2);
-    /// The version of release 0.3.0. The same page lists its additions.
+    /// Adds handovers, and the receipts and marks of relaxed topics.
     pub const V3: Version = Version(3);
-    /// The version after release 0.3.0. The same page lists its additions.
+    /// `server/docs/upgrading.md` lists the additions of this version.
     pub const V4: Version = Version(4);
 
-    /// The oldest version that this build can read and write.
-    pub const OLDEST: Version = Version::V1;
+    /// The oldest version whose files, objects and metadata records this build reads. It never changes.
+    pub const OLDEST_STORED: Version = Version::V1;
+    /// The oldest version at which this build serves clients, and in which it exchanges messages with other nodes.
+    pub const OLDEST_RUNNING: Version = Version::V3;
     /// The newest version of this build. A node uses it unless `corelog.version.max` names another.
     pub const LATEST: Version = Version::V4;
     /// The newest version that a release has frozen.
@@ -74,15 +79,15 @@ impl Version {
         self.0.into()
     }
 
-    /// Returns every version that this build supports, oldest first.
-    pub fn all() -> impl Iterator<Item = Version> {
-        (Version::OLDEST.0..=Version::MAX.0).map(Version)
+    /// Returns the versions from this one to `last`, oldest first.
+    pub fn through(self, last: Version) -> impl Iterator<Item = Version> {
+        (self.0..=last.0).map(Version)
     }
 }
 
 impl Default for Version {
     fn default() -> Version {
-        Version::OLDEST
+        Version::OLDEST_RUNNING
     }
 }
 
@@ -95,7 +100,7 @@ impl fmt::Display for Version {
 /// The versions that one end of a connection accepts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct VersionOffer {
-    /// The oldest accepted version: the finalized version, or the oldest that the build supports if that is newer.
+    /// The oldest accepted version: the finalized version, or [`Version::OLDEST_RUNNING`] if that is newer.
     pub min: Version,
     /// The newest accepted version.
     pub max: Version,
@@ -107,7 +112,7 @@ pub struct VersionOffer {
 impl VersionOffer {
     /// Returns the offer of a node that supports versions up to `max`, and whose metadata has the version `finalized`.
     pub fn new(finalized: Version, max: Version) -> VersionOffer {
-        VersionOffer { min: finalized.max(Version::OLDEST), max, finalized }
+        VersionOffer { min: finalized.max(Version::OLDEST_RUNNING), max, finalized }
     }
 
     /// Returns the newest version that both ends accept, or `None` if they have no version in common.
@@ -161,14 +166,19 @@ mod tests {
 
     #[test]
     fn negotiation_picks_the_newest_common_version() {
-        for (one, other, expected) in [
-            (offer(1, 1), offer(1, 3), Some(1)),
-            (offer(1, 2), offer(1, 3), Some(2)),
-            (offer(3, 3), offer(1, 4), Some(3)),
-            (offer(3, 3), offer(1, 2), None),
-        ] {
+        for (one, other, expected) in
+            [(offer(1, 4), offer(1, 5), Some(4)), (offer(3, 3), offer(1, 4), Some(3)), (offer(4, 4), offer(3, 3), None)]
+        {
             assert_eq!([one.negotiate(other), other.negotiate(one)], [expected.map(Version); 2]);
         }
+    }
+
+    #[test]
+    fn a_node_below_the_oldest_running_version_gets_no_link_and_no_reason_to_exit() {
+        let old = VersionOffer { min: Version::V2, max: Version::V2, finalized: Version::V2 };
+        let own = offer(2, 4);
+        assert_eq!([own.negotiate(old), old.negotiate(own)], [None; 2]);
+        assert_eq!(NodeTooOld::check(own.finalized, old.max), Ok(()));
     }
 
     #[test]

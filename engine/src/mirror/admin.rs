@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, anyhow, ensure};
 use engine_client::error::check_with_message;
-use engine_control::controller::mirrors::{MirrorChange, SourceTopic, check_exclude_pattern, unknown_mirror};
+use engine_control::controller::mirrors::{MirrorChange, SourceTopic, unknown_mirror};
 use engine_control::controller::topics::MAX_PARTITIONS_PER_REQUEST;
 use engine_control::controller::{ControllerReply, ControllerRequest};
 use engine_metadata::metadata::configs::topic_configs::is_read_only;
@@ -229,7 +229,6 @@ impl Call<'_> {
         if settings.rate.is_some_and(|rate| rate < MIN_RATE) {
             return Err(invalid("--rate must be at least 1 KiB per second."));
         }
-        check_exclude_pattern(self.image, excluded_topics)?;
         Patterns::compile(self.mirroring, settings, excluded_topics).await.map_err(invalid)
     }
 

@@ -45,7 +45,7 @@ pub enum Action {
     Create {
         /// The mirror's settings.
         settings: MirrorSettings,
-        /// See [`MirrorStatus::excluded_topics`]. A broker of version 0.1.0 ignores it.
+        /// See [`MirrorStatus::excluded_topics`].
         #[serde(default)]
         excluded_topics: String,
         /// If true, only tests the source and the patterns.
@@ -59,7 +59,7 @@ pub enum Action {
         after: MirrorSettings,
         /// If true, the stopped partitions repeat their checks.
         retries: bool,
-        /// The new [`MirrorStatus::excluded_topics`], or `None` to keep it. A broker of version 0.1.0 ignores it.
+        /// The new [`MirrorStatus::excluded_topics`], or `None` to keep it.
         #[serde(default)]
         excluded_topics: Option<String>,
     },

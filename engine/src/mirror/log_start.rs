@@ -41,11 +41,9 @@ pub(super) fn allowed_start(
     let needs_deletion = empties_log || log.is_short_of_space || log.has_too_many_segments;
     partition.report.needs_deletion.set(needs_deletion && wanted > log.start);
     let mut released = partition.copy.required_start(image.mirrors.position(partition.at.id)).max(log.start);
-    // The messages between brokers carry a release from version 2 on, and the need for one from version 4 on.
-    let version = if needs_deletion { Version::V4 } else { Version::V2 };
     if copier.has_diverged.get() {
         partition.start_hold.restart();
-    } else if reaches_runner_in(&image, mirroring.core.config().node_id, version) {
+    } else if !needs_deletion || can_request_release(&image, mirroring.core.config().node_id) {
         released = released.max(partition.report.released_start.get());
     } else {
         released = wanted;
@@ -57,10 +55,11 @@ pub(super) fn allowed_start(
     Ok(allowed.min(source_start))
 }
 
-/// Returns true if the broker `own` and the one that runs the rounds exchange messages of `version` or a later one.
-fn reaches_runner_in(image: &MetadataImage, own: i32, version: Version) -> bool {
-    let supports = |id: i32| features::max_version_of(image, id).is_none_or(|max| max >= version);
-    features::version(image) >= version || supports(own) && super::runner(image).is_none_or(supports)
+/// Returns true if the broker `own` can tell the one that runs the rounds that it needs a release. Their messages
+/// carry that from version 4 on.
+fn can_request_release(image: &MetadataImage, own: i32) -> bool {
+    let supports = |id: i32| features::max_version_of(image, id).is_none_or(|max| max >= Version::V4);
+    features::version(image) >= Version::V4 || supports(own) && super::runner(image).is_none_or(supports)
 }
 
 #[derive(Debug, Default)]

@@ -224,7 +224,7 @@ impl Core {
     }
 
     /// Returns the address at which other nodes reach this node, as `HOST:PORT`.
-    fn cluster_address(&self) -> String {
+    pub(super) fn cluster_address(&self) -> String {
         let cluster = self.config().cluster.as_ref().expect("only the node of a cluster has this task");
         let endpoint = cluster.endpoints.iter().find(|endpoint| endpoint.listener == CLUSTER_LISTENER);
         endpoint.expect("the node's endpoints must include the cluster listener").address()

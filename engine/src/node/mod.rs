@@ -29,6 +29,7 @@ pub mod kafka_storage;
 pub(crate) mod losses;
 mod meta_properties;
 mod metadata_core;
+mod migration;
 mod network_core;
 mod operations;
 mod recovery;

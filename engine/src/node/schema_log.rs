@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use engine_control::controller::placement::internal_replication_factor;
-use engine_control::controller::schemas::can_reserve_ids;
 use engine_control::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest, NewTopic};
 use engine_coordinator::coordinator::CoordinatorKind;
 use engine_metadata::metadata::MetadataImage;
@@ -145,9 +144,8 @@ pub struct Page {
     pub mirrored_since_ms: i64,
     /// The topic's `delete.retention.ms`.
     pub delete_retention_ms: i64,
-    /// The schema ids that the metadata has reserved for the topic. `None` at level 1.
-    #[serde(default)]
-    pub reserved_ids: Option<ReservedIds>,
+    /// The schema ids that the metadata has reserved for the topic.
+    pub reserved_ids: ReservedIds,
 }
 
 /// The schema ids that a topic may assign (G11).
@@ -256,7 +254,7 @@ async fn sync_metadata(core: &Core) -> Result<(), ApiError> {
 
 async fn reserve_ids(core: &Core, topic_id: &str, end: i64) -> Result<(), ApiError> {
     let image = core.image();
-    let topic = image.topic(TOPIC).filter(|topic| topic.id.to_string() == topic_id && can_reserve_ids(&image));
+    let topic = image.topic(TOPIC).filter(|topic| topic.id.to_string() == topic_id);
     let Some(topic) = topic else { return check(CONFLICT) };
     match core.controller(ControllerRequest::ReserveSchemaIds { topic_id: topic.id, end }).await {
         Some(ControllerReply::Done(result)) => result,
@@ -344,7 +342,7 @@ pub(super) async fn read(core: &Core, position: ReadPosition) -> Result<(LogRepl
         generation: Position::of(&image).restores,
         mirrored_since_ms: mirrored.map_or(0, |it| it.since_ms),
         delete_retention_ms: config.delete_retention_ms,
-        reserved_ids: can_reserve_ids(&image).then_some(ReservedIds { start: ids.start, end: ids.end }),
+        reserved_ids: ReservedIds { start: ids.start, end: ids.end },
     };
     Ok((LogReply::Page(page), if has_diverged { Vec::new() } else { part.records }))
 }

@@ -10,8 +10,7 @@
 //! 6. The broker tells the leaders that it is exiting. Without a quorum it is still in their ISRs, so they stop their
 //!    producers, and it waits for their last records.
 //!
-//! Below level 4, steps 3 and 6 are omitted. Below level 3, so are steps 2 and 5, and step 1 only waits for a degraded
-//! broker.
+//! Below level 4, steps 3 and 6 are omitted.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -48,31 +47,15 @@ pub(super) async fn leave_cluster(core: &Core, member: &Member) {
     let io = core.io();
     let id = core.config().node_id;
     let deadline = io.now() + MAX_HANDOVER_TIME;
-    let has_handovers = member.image().has_handovers();
-    let has_degraded_peer = has_degraded_peer(&member.image(), id);
-    if has_degraded_peer {
+    if has_degraded_peer(&member.image(), id) {
         tracing::info!("another broker is degraded; waiting for it to rejoin the ISRs before this broker stops");
     }
-    for shard in (0..core.shards()).filter(|_| has_handovers) {
+    for shard in 0..core.shards() {
         let announced = core.call(shard, async |core| core.shard().replication().announce_shutdown());
         io.spawn(Class::Foreground, async move { _ = announced.await });
     }
-    let mut fencing_timeout = CONTROLLER_TIMEOUT;
-    if has_handovers || has_degraded_peer {
-        let prepared = member.wait_for(|image| is_prepared(image, id));
-        let controller_lost = async {
-            announce_while_controller_responds(core, member).await;
-            fencing_timeout = Duration::ZERO;
-        };
-        let mut ended = pin!(or(prepared, controller_lost));
-        if io.timeout(PREPARATION_TIMEOUT, ended.as_mut()).await.is_none() {
-            let handed_over = member.wait_for(|image| image.nominations.count(id) == 0);
-            io.timeout_at(deadline, or(ended, handed_over)).await;
-        }
-    }
-    if has_handovers {
-        stop_producers(core, deadline.max(io.now() + MIN_FLUSH_TIME)).await;
-    }
+    let fencing_timeout = prepare(core, member, deadline).await;
+    stop_producers(core, deadline.max(io.now() + MIN_FLUSH_TIME)).await;
     notify_leaders(core, member, StopStep::Leaving).await;
     warn_about_shutdown(&member.image(), id);
     if io.timeout(fencing_timeout, member.controlled_shutdown()).await.is_none() {
@@ -80,11 +63,34 @@ pub(super) async fn leave_cluster(core: &Core, member: &Member) {
             "controlled shutdown timed out before the controller moved partition leadership away; stopping anyway"
         );
     }
-    if has_handovers && member.image().is_fenced(id) {
+    if member.image().is_fenced(id) {
         let is_last = |image: &MetadataImage| !image.has_stopping_broker();
         io.timeout_at(deadline, or(member.wait_for(is_last), announce_while_controller_responds(core, member))).await;
     }
     notify_leaders(core, member, StopStep::Exiting).await;
+}
+
+/// Takes the first step. Returns how long the broker then waits for its fencing, which is zero without a controller.
+async fn prepare(core: &Core, member: &Member, deadline: Instant) -> Duration {
+    let io = core.io();
+    let id = core.config().node_id;
+    let prepared = async {
+        member.wait_for(|image| is_prepared(image, id)).await;
+        CONTROLLER_TIMEOUT
+    };
+    let controller_lost = async {
+        announce_while_controller_responds(core, member).await;
+        Duration::ZERO
+    };
+    let mut ended = pin!(or(prepared, controller_lost));
+    if let Some(fencing_timeout) = io.timeout(PREPARATION_TIMEOUT, ended.as_mut()).await {
+        return fencing_timeout;
+    }
+    let handed_over = async {
+        member.wait_for(|image| image.nominations.count(id) == 0).await;
+        CONTROLLER_TIMEOUT
+    };
+    io.timeout_at(deadline, or(ended, handed_over)).await.unwrap_or(CONTROLLER_TIMEOUT)
 }
 
 async fn notify_leaders(core: &Core, member: &Member, step: StopStep) {
@@ -125,7 +131,7 @@ fn is_prepared(image: &MetadataImage, own: i32) -> bool {
         matches!(image.conditions.get(&own), Some(BrokerCondition::Stopping | BrokerCondition::LeavesIsr));
     let mut states = image.topics.values().flat_map(|topic| &topic.partitions);
     let is_moving = |it: &PartitionState| it.successor == Some(own) || it.leader == own && image.is_handover_due(it);
-    let must_hand_over = image.has_handovers() && !image.is_fenced(own) && (!is_announced || states.any(is_moving));
+    let must_hand_over = !image.is_fenced(own) && (!is_announced || states.any(is_moving));
     !must_hand_over && !needs_degraded_broker(image, own)
 }
 

@@ -128,7 +128,7 @@ impl Core {
         let candidates = self.config().metadata_dir_first();
         let data_dir = find_metadata(self.io(), &candidates, None).await?;
         let (member, _) = self.join(data_dir, cluster_id).await?;
-        self.unless_expelled(member.caught_up()).await?;
+        self.await_servable_image(&member).await?;
         let image = member.start_publishing();
         Ok(Started { member, data_dir: data_dir.to_owned(), image, has_stopped_cleanly: false })
     }
@@ -186,7 +186,7 @@ impl Core {
             "finished reading journals (write-ahead logs) for startup recovery"
         );
         let scan_failed = "failed to scan the data directories";
-        let image = self.unless_expelled(member.caught_up()).await?;
+        let image = self.await_servable_image(&member).await?;
         let image = match config.cluster {
             // A single node registers only when its listeners are open, because it may not know its ports before.
             None => member.start_publishing(),

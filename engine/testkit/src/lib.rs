@@ -2,8 +2,9 @@
 //!
 //! Start from [`CapturedLog`], which collects log lines, or from [`TestRng`], which generates the choices of a seed.
 //! A test that limits CPU time takes its limit from [`cpu_limit()`]. [`Produce`], [`Fetch`], [`CreateTopics`] and
-//! [`FindCoordinator`] build Kafka requests.
+//! [`FindCoordinator`] build Kafka requests. [`archive`] holds the saved files of a node.
 
+pub mod archive;
 mod captured_log;
 mod cpu_limit;
 mod requests;

@@ -92,7 +92,9 @@ fn stored_directories_open() {
         save_fixture(&after_kill, &write_snapshot(1, false, 3_000));
         save_fixture(&after_compaction, &compacted(write_snapshot(1, true, 3_000)));
     }
-    for directory in golden::versions().flat_map(of_version) {
+    let directories = Vec::from_iter(golden::stored_versions().flat_map(of_version));
+    assert_eq!(directories.len(), 3 * usize::from(Version::LATEST.0), "the data of every version must open");
+    for directory in directories {
         let snapshot = load_fixture(&directory);
         let world = World::new(2, Faults::none());
         let node = world.add_node();

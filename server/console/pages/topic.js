@@ -43,11 +43,9 @@ const PartlyRelaxedNotice = ({ topic }) => topic.durability?.is_relaxed && !topi
   <${Notice}>
     <p>
       <strong>acks=all with followers still waits for the flush.</strong> The topic was relaxed before level 3, or was
-      restored. To relax it fully, set its durability again${topic.durability.needs_upgrade
-        && html` after <code>corelog cluster upgrade</code>`}.
+      restored. To relax it fully, set its durability again.
     </p>
-    ${!topic.durability.needs_upgrade && html`
-      <p><${ActionButton} dialog=${RelaxTopicDialog} props=${{ topic }}>Set durability again<//></p>`}
+    <p><${ActionButton} dialog=${RelaxTopicDialog} props=${{ topic }}>Set durability again<//></p>
   <//>`;
 
 /** Compaction and transactions leave offsets without records, so the count is an upper limit. */

@@ -255,15 +255,6 @@ impl<'s> Candidate<'s> {
         analysis.flaws.difference(&inherited).next().map_or(Ok(()), |flaw| Err(Error::invalid_schema(flaw)))
     }
 
-    /// Refuses a schema that a node could not parse after a rollback, which would stop its consumers (G23).
-    fn check_syntax(&self) -> Result<(), Error> {
-        let analysis = self.analysis()?;
-        let may_roll_back = self.session.version < engine_runtime::version::Version::V2;
-        let Some(syntax) = analysis.level_2_syntax.as_ref().filter(|_| may_roll_back) else { return Ok(()) };
-        let remedy = "Change the schema, or run `corelog cluster upgrade`";
-        Err(Error::invalid_schema(format!("it needs corelog.version 2, because it has {syntax}. {remedy}")))
-    }
-
     /// Returns the subject's compatibility level.
     pub(crate) fn level(&self) -> String {
         self.state.effective(Setting::Config, Some(self.subject), "compatibilityLevel").unwrap_or("BACKWARD".to_owned())
@@ -273,7 +264,6 @@ impl<'s> Candidate<'s> {
     /// with `only`, or else with the versions that the subject's level names.
     pub(crate) fn incompatibilities(&self, only: Option<(i32, &Version)>) -> Result<Vec<String>, Error> {
         self.check_flaws()?;
-        self.check_syntax()?;
         let level = self.level();
         let count = if level.ends_with("_TRANSITIVE") { usize::MAX } else { 1 };
         let by_level = self.state.versions(self.subject, false).rev().take(if only.is_some() { 0 } else { count });

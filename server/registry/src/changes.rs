@@ -157,15 +157,12 @@ impl Session<'_> {
             submitted.id.is_none_or(|id| id == found.version.id)
                 && (submitted.schema.rule_set.is_none() || state.schema_of(found.version).rule_set.is_some())
         });
-        // A node of release 0.1.0 ignores the mark, and would decode other messages (G22).
-        let may_mark = self.version >= engine_runtime::version::Version::V2;
-        let marked = || if may_mark { candidate.marked() } else { Ok(None) };
         let Some(found) = found else {
-            return self.register_new(view, subject, submitted, marked()?.unwrap_or(candidate));
+            return self.register_new(view, subject, submitted, candidate.marked()?.unwrap_or(candidate));
         };
         // The producer gets an exact version, unless that would stop it or make an old schema the latest one.
         if found.is_ambiguous
-            && let Some(marked) = marked()?
+            && let Some(marked) = candidate.marked()?
             && candidate.is_latest(found)?
         {
             match self.register_new(view, subject, submitted, marked) {

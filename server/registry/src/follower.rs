@@ -72,12 +72,12 @@ impl View {
         self.reserve_ids(brokers, self.state.used_ids_end()).await
     }
 
-    /// Reserves the ids below `end` in the metadata, unless they are reserved or the cluster is at level 1.
+    /// Reserves the ids below `end` in the metadata, unless they are reserved.
     pub(crate) async fn reserve_ids(&self, brokers: &impl Brokers, end: i64) -> Result<(), ApiError> {
         if planted!(RegistryReservesNoIds) {
             return Ok(());
         }
-        let is_short = |page: &&Page| page.reserved_ids.is_some_and(|ids| ids.end.max(1) < end.min(MAX_RESERVED_END));
+        let is_short = |page: &&Page| page.reserved_ids.end.max(1) < end.min(MAX_RESERVED_END);
         let Some(page) = self.page.as_ref().filter(is_short) else { return Ok(()) };
         self.request_reservation(brokers, page, end).await
     }
@@ -131,7 +131,7 @@ impl Follower {
     pub async fn reserve_used_ids(&mut self, view: &View, brokers: &impl Brokers) -> Result<(), ApiError> {
         let needs_first = |page: &&Page| {
             page.writer == Writer::Corelog
-                && page.reserved_ids.is_some_and(|ids| ids.start == ids.end)
+                && page.reserved_ids.start == page.reserved_ids.end
                 && self.reserved_topic_id.as_ref() != Some(&page.end.topic_id)
         };
         let Some(page) = view.page.as_ref().filter(needs_first) else { return view.reserve_used_ids(brokers).await };

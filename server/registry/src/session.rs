@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use engine_metadata::metadata::acls::Operation;
-use engine_runtime::version::Version;
 use schemas::{Analysis, Fingerprints, Format, Incompatibility, MAX_DEPTH, Referenced, Source};
 
 use crate::error::Error;
@@ -106,8 +105,6 @@ pub struct Session<'a> {
     pub(crate) analyses: RefCell<BTreeMap<SourceKey, Rc<Analysis>>>,
     /// The pairs of a reader and a writer that are known to be compatible.
     pub(crate) compatible: RefCell<BTreeSet<(SourceKey, SourceKey)>>,
-    /// The finalized level of `corelog.version`.
-    pub(crate) version: Version,
     pub(crate) ambiguous_match: RefCell<Option<(String, i32)>>,
 }
 
@@ -127,14 +124,8 @@ impl<'a> Session<'a> {
             max_state_bytes,
             analyses,
             compatible: RefCell::default(),
-            version: Version::OLDEST,
             ambiguous_match: RefCell::default(),
         }
-    }
-
-    /// Lets the request write the formats of `version`, which the cluster must have finalized.
-    pub fn at_version(self, version: Version) -> Session<'a> {
-        Session { version, ..self }
     }
 
     /// Returns the subject and the id, if the request got an id whose text may number its messages differently from the

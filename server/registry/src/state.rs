@@ -323,7 +323,7 @@ impl State {
         let restores = if next == 1 && restores == 0 { blocks(generation) } else { restores };
         let has_failed_over = now.failover_ms != 0 && then.is_none_or(|it| it.failover_ms != now.failover_ms);
         let is_emptied = self.counter.is_none() && self.max_id == 0 && page.end.offset > 0;
-        let next = next.max(page.reserved_ids.map_or(0, |ids| if is_emptied { ids.end } else { ids.start }));
+        let next = next.max(if is_emptied { page.reserved_ids.end } else { page.reserved_ids.start });
         next.saturating_add((elections + restores + i64::from(has_failed_over)) * SKIPPED_IDS)
     }
 }

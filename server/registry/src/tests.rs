@@ -55,7 +55,7 @@ impl Brokers for Node {
                     generation: 0,
                     mirrored_since_ms: 0,
                     delete_retention_ms: i64::MAX,
-                    reserved_ids: Some(self.reserved_ids.get()),
+                    reserved_ids: self.reserved_ids.get(),
                 };
                 Ok((LogReply::Page(page), remaining.filter_map(encode).flatten().collect()))
             }

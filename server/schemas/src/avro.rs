@@ -76,10 +76,6 @@ impl Schema for AvroSchema {
         flaws::find(&self.graph)
     }
 
-    fn level_2_syntax(&self) -> Option<&'static str> {
-        self.graph.has_forward_reference.then_some("a type that is used before its definition")
-    }
-
     fn incompatibilities(&self, writer: &Self) -> Vec<Incompatibility> {
         compatibility::incompatibilities(&self.graph, &writer.graph)
     }

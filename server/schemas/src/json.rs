@@ -57,10 +57,6 @@ impl Schema for JsonSchema {
         self.document.print(normalize, Numbers::Canonical).into_bytes()
     }
 
-    fn level_2_syntax(&self) -> Option<&'static str> {
-        self.graph.patterns.values().any(|it| it.is_from_java).then_some("a pattern in Java's dialect")
-    }
-
     fn incompatibilities(&self, writer: &Self) -> Vec<Incompatibility> {
         explain::incompatibilities(&merge::Pair::new(&self.graph, &writer.graph))
     }

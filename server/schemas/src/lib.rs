@@ -69,8 +69,6 @@ pub struct Analysis {
     pub marked_texts: Option<[String; 2]>,
     /// The result of [`Schema::flaws`].
     pub flaws: BTreeSet<String>,
-    /// The result of [`Schema::level_2_syntax`].
-    pub level_2_syntax: Option<String>,
 }
 
 /// The text of a schema, with every schema that it refers to.
@@ -131,9 +129,6 @@ pub trait Schema: Sized {
     fn flaws(&self) -> BTreeSet<String> {
         BTreeSet::new()
     }
-
-    /// Names a construct in the schema or its references that release 0.1.0 refuses or misreads (schema registry G23).
-    fn level_2_syntax(&self) -> Option<&'static str>;
 
     /// The reasons why this schema cannot read data that was written with `writer`. Empty if it can.
     /// A case that cannot be proven compatible is reported. Returns at most [`MAX_INCOMPATIBILITIES`].

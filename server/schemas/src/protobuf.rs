@@ -36,8 +36,6 @@ pub struct ProtobufSchema {
     imports: Vec<Import>,
     /// The text that the client sent, with its comments, or the printed form of the descriptor that it sent.
     text: String,
-    /// A construct that the libraries refuse, in this file or in an import.
-    level_2_syntax: Option<&'static str>,
 }
 
 impl ProtobufSchema {
@@ -90,7 +88,7 @@ impl Schema for ProtobufSchema {
         let moved = if numbering::is_marked(&source.text) { MovedEntries::Implicit } else { MovedEntries::None };
         let (file, imports) = loader.load_schema(&source.text, moved)?;
         if !load::is_descriptor(&source.text) {
-            return Ok(Self { file, imports, text: source.text.clone(), level_2_syntax: loader.level_2_syntax });
+            return Ok(Self { file, imports, text: source.text.clone() });
         }
         // A descriptor can express more than text can, and a registry stores the text.
         let invalid = |reason: &str| Error(format!("the file descriptor has no equivalent .proto text: {reason}"));
@@ -100,7 +98,7 @@ impl Schema for ProtobufSchema {
         if print::identity(&file, &imports, false) != identity {
             return Err(invalid("expected a descriptor that a Protobuf compiler generated"));
         }
-        Ok(Self { file, imports, text, level_2_syntax: loader.level_2_syntax })
+        Ok(Self { file, imports, text })
     }
 
     fn text(&self, normalize: bool) -> String {
@@ -113,11 +111,6 @@ impl Schema for ProtobufSchema {
 
     fn identity(&self, normalize: bool) -> Vec<u8> {
         print::identity(&self.file, &self.imports, normalize).into_bytes()
-    }
-
-    fn level_2_syntax(&self) -> Option<&'static str> {
-        self.level_2_syntax
-            .or_else(|| numbering::is_marked(&self.text).then_some("Corelog's comment on message indexes"))
     }
 
     fn incompatibilities(&self, writer: &Self) -> Vec<Incompatibility> {

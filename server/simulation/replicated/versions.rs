@@ -1,8 +1,8 @@
 //! Mixes builds of different versions in a cluster, and upgrades it while faults are active.
 //!
-//! The setting `corelog.version.max` makes a broker act as one of the last two releases, or as the next build, which
-//! has [`Version::NEXT`]. Until the upgrade, each start of a broker picks either build, so brokers are upgraded and
-//! rolled back in any order.
+//! The setting `corelog.version.max` makes a broker act as the last release, or as the next build, which has
+//! [`Version::NEXT`]. Until the upgrade, each start of a broker picks either build, so brokers are upgraded and rolled
+//! back in any order.
 
 use std::rc::Rc;
 
@@ -33,17 +33,14 @@ enum Phase {
 /// The operator's choice of builds in one seed.
 pub(super) struct Builds {
     phase: Phase,
-    /// The version of the release that the upgrade starts from.
-    release: Version,
     rng: TestRng,
 }
 
 impl Builds {
     /// Uses the current build throughout, unless `is_mixed`.
     pub(super) fn new(seed: u64, is_mixed: bool) -> Builds {
-        let mut rng = TestRng::new(seed, STREAM);
-        let release = Version(Version::RELEASED.0 - u8::from(rng.one_in(2)));
-        Builds { phase: if is_mixed { Phase::Bootstrap } else { Phase::Unchanged }, release, rng }
+        let rng = TestRng::new(seed, STREAM);
+        Builds { phase: if is_mixed { Phase::Bootstrap } else { Phase::Unchanged }, rng }
     }
 
     /// Picks the build for the next start of `broker`.
@@ -54,7 +51,7 @@ impl Builds {
             Phase::Mixed => !self.rng.one_in(2),
             Phase::Upgrading | Phase::Upgraded => true,
         };
-        let version = if is_next { Version::NEXT } else { self.release };
+        let version = if is_next { Version::NEXT } else { Version::RELEASED };
         broker.set_setting(MAX_VERSION, Some(&version.to_string()));
     }
 

@@ -9,7 +9,6 @@ use engine::mirror::api::{
     Action, Created, Denial, DigestRequest, Digests, MirrorList, MirrorRequest, MirrorSettings, MirrorStatus,
     TopicOutcome, TopicPage, TopicStatus,
 };
-use engine_runtime::version::Version;
 use serde::de::DeserializeOwned;
 use wire::protocol::{ApiKey, ErrorCode};
 
@@ -103,7 +102,6 @@ impl AdminClient {
         excluded_topics: &str,
         is_dry_run: bool,
     ) -> AdminResult<Created> {
-        self.check_exclusion(excluded_topics)?;
         let excluded_topics = excluded_topics.to_owned();
         let request = about(name, Action::Create { settings: settings.clone(), excluded_topics, is_dry_run });
         let created = self.ask_source(Target::Any, &request)?;
@@ -111,20 +109,6 @@ impl AdminClient {
             self.await_visible(|| Ok(self.mirrors()?.iter().any(|mirror| mirror.name == name)));
         }
         Ok(created)
-    }
-
-    /// Fails if the cluster may have a broker of version 0.1.0, which would ignore the pattern `excluded_topics`.
-    pub(crate) fn check_exclusion(&self, excluded_topics: &str) -> AdminResult<()> {
-        if excluded_topics.is_empty() || !self.is_at_level_1()? {
-            return Ok(());
-        }
-        let message = "--exclude-topics needs corelog.version 2. Run `corelog cluster upgrade`, or narrow --topics";
-        Err(AdminError::from_code(ErrorCode::UnsupportedVersion, Some(message)))
-    }
-
-    /// Returns true if the cluster has not finalized level 2 of `corelog.version`.
-    pub(crate) fn is_at_level_1(&self) -> AdminResult<bool> {
-        Ok(self.versions(Target::Any)?.is_some_and(|it| it.finalized < Version::V2.level()))
     }
 
     /// Replaces the settings `before` by `after`, and the excluded topics if some are given. With `retries`, the

@@ -4,9 +4,8 @@
 //! repeat, and is repeated while the cluster elects a controller.
 
 use engine_control::controller::operations::api::{
-    BalanceReport, Goal, LEAVE_ISR_NEEDS_UPGRADE, OperationList, OperationStatus, OperationsRequest, Plan, Started,
+    BalanceReport, Goal, OperationList, OperationStatus, OperationsRequest, Plan, Started,
 };
-use engine_runtime::version::Version;
 use serde::de::DeserializeOwned;
 use wire::protocol::messages::unregister_broker::UnregisterBrokerRequest;
 use wire::protocol::{ApiKey, ErrorCode};
@@ -77,14 +76,6 @@ impl AdminClient {
     /// Takes a drained node out of every ISR that can spare it, until the drain ends.
     pub(crate) fn leave_isr(&self, node: i32) -> AdminResult<()> {
         self.operations_request(&OperationsRequest::LeaveIsr { node })
-    }
-
-    /// Fails if the cluster's level is too low for [`AdminClient::leave_isr`].
-    pub(crate) fn check_leave_isr(&self) -> AdminResult<()> {
-        match self.versions(Target::Any)? {
-            Some(versions) if versions.finalized >= Version::V2.level() => Ok(()),
-            _ => Err(AdminError::new(ErrorKind::Unsupported, LEAVE_ISR_NEEDS_UPGRADE)),
-        }
     }
 
     fn operations_request<T: DeserializeOwned>(&self, request: &OperationsRequest) -> AdminResult<T> {

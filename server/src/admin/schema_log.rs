@@ -1,7 +1,6 @@
 //! The requests with which a node's schema registry reads and writes the topic `_schemas`.
 
 use engine::node::schema_log::{Location, LogReply, LogRequest};
-use engine_runtime::version::Version;
 use wire::protocol::messages::corelog_schemas::CorelogSchemasRequest;
 use wire::protocol::{ApiError, ErrorCode};
 
@@ -9,9 +8,9 @@ use super::client::{AdminClient, Target};
 use super::error::AdminResult;
 
 impl AdminClient {
-    /// Asks a broker where it serves the registry. Returns `None` for Apache Kafka and for release 0.1.0.
+    /// Asks a broker where it serves the registry. Returns `None` for Apache Kafka.
     pub(crate) fn locate_registry(&self) -> AdminResult<Option<Location>> {
-        if self.versions(Target::Any)?.is_none_or(|it| it.max < Version::V2.level()) {
+        if self.versions(Target::Any)?.is_none() {
             return Ok(None);
         }
         let body = serde_json::to_vec(&LogRequest::Locate).expect("the request is serializable as JSON");

@@ -333,7 +333,7 @@ impl AdminClient {
         let relaxed = Some(RELAXED.to_owned());
         if spec.configs.get(DURABILITY) == Some(&relaxed)
             && !change.configs.iter().any(ConfigChange::sets_relaxed)
-            && self.durability(&spec.name)?.is_some_and(|it| it.is_partly_relaxed() && !it.needs_upgrade)
+            && self.durability(&spec.name)?.is_some_and(|it| it.is_partly_relaxed())
         {
             change.configs.push(ConfigChange { name: DURABILITY.to_owned(), old: relaxed.clone(), new: relaxed });
             self.send_change(&change, true).map_err(|failed| failed.error)?;

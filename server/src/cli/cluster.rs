@@ -200,7 +200,7 @@ fn upgrade(client: &ClientArgs, to: Option<i16>, confirm: ConfirmArgs) -> Outcom
         confirm.confirm("Upgrade the cluster, and allow this access?")?;
     }
     admin.finalize_version(level, dry_run)?;
-    let partly_relaxed = features::show_partly_relaxed(client, &admin, level);
+    let partly_relaxed = features::show_partly_relaxed(client, &admin);
     client.print(
         &json!({
             "from": finalized,

@@ -249,7 +249,6 @@ mod tests {
             Command::ReplaceDisk(1),
             Command::AddController(1),
             Command::Rebalance,
-            Command::Upgrade,
             Command::WaitForMoves,
             Command::CancelMoves,
             Command::ElectPreferred(None),

@@ -62,12 +62,9 @@ pub(super) fn show_new_grants(client: &ClientArgs, admin: &AdminClient, from: i1
     Ok(grants)
 }
 
-/// Prints and returns the relaxed topics on which `acks=all` with followers still waits for the flush at `level`.
+/// Prints and returns the relaxed topics on which `acks=all` with followers still waits for the flush.
 /// Returns `None` if they cannot be read, which does not fail an upgrade.
-pub(super) fn show_partly_relaxed(client: &ClientArgs, admin: &AdminClient, level: i16) -> Option<Vec<String>> {
-    if level < Version::V3.level() {
-        return Some(Vec::new());
-    }
+pub(super) fn show_partly_relaxed(client: &ClientArgs, admin: &AdminClient) -> Option<Vec<String>> {
     let all = admin.topics().and_then(|topics| admin.durabilities(&Vec::from_iter(topics.iter().map(|it| &*it.name))));
     let all = all.inspect_err(|error| output::note(&format!("The relaxed topics are unknown: {error}"))).ok()?;
     let names = Vec::from_iter(all.into_iter().filter(|(_, it)| it.is_partly_relaxed()).map(|(name, _)| name));
@@ -75,7 +72,7 @@ pub(super) fn show_partly_relaxed(client: &ClientArgs, admin: &AdminClient, leve
         let commands = names.iter().map(|name| format!("  {}\n", Command::SetRelaxed(name.clone()).line(&[])));
         client.say(&format!(
             "On these relaxed topics, acks=all with followers still waits for the flush. To relax that too,\n\
-             set the config again at corelog.version 3:\n{}",
+             set the config again:\n{}",
             String::from_iter(commands)
         ));
     }
@@ -111,12 +108,13 @@ pub(super) fn run(FeaturesArgs { command, client }: FeaturesArgs) -> Outcome {
             text = format!("Changed {described}.");
         }
     }
-    let level = changes.iter().find(|it| it.name == CORELOG_VERSION).map_or(0, |it| it.to);
+    let raises_version = changes.iter().any(|it| it.name == CORELOG_VERSION);
+    let partly_relaxed = if raises_version { show_partly_relaxed(&client, &admin) } else { Some(Vec::new()) };
     let result = json!({
         "changes": changes,
         "dry_run": confirm.dry_run,
         "new_grants": new_grants,
-        "partly_relaxed_topics": show_partly_relaxed(&client, &admin, level),
+        "partly_relaxed_topics": partly_relaxed,
     });
     client.print(&result, |_| text);
     SUCCESS

@@ -376,7 +376,6 @@ fn alter(client: &ClientArgs, args: AlterArgs) -> Outcome {
         is_paused: (before.is_paused || args.pause) && !args.resume,
     };
     let new_excluded = args.exclude_topics.or(args.no_exclude_topics.then(String::new));
-    admin.check_exclusion(new_excluded.as_deref().unwrap_or_default())?;
     let excluded = new_excluded.as_ref().unwrap_or(&status.excluded_topics);
     for (flag, pattern) in
         [("--topics", Some(&after.topics)), ("--exclude-topics", Some(excluded)), ("--groups", after.groups.as_ref())]

@@ -29,7 +29,7 @@ pub enum NodeCommand {
         #[arg(long)]
         detach: bool,
         /// Also leave every ISR that keeps min.insync.replicas and two members, so that producers do not wait for this
-        /// node. Those partitions have one copy fewer until you undrain it. Needs corelog.version 2
+        /// node. Those partitions have one copy fewer until you undrain it
         #[arg(long)]
         leave_isr: bool,
         /// How to confirm the plan.

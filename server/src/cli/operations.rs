@@ -109,7 +109,6 @@ fn perform(
     let mut report = Report { dry_run: confirm.dry_run, plan, operation: None, summary: String::new() };
     let leaving_isr = goal.node().filter(|_| args.leave_isr);
     if let Some(node) = leaving_isr {
-        admin.check_leave_isr()?;
         report.plan.warnings.push(format!(
             "Node {node} leaves every ISR that keeps its minimum size and two members. Those partitions have one copy \
              fewer until you undrain the node."

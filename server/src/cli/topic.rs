@@ -212,12 +212,11 @@ fn render_description(topic: &TopicDescription, all_configs: bool) -> String {
 
 fn render_durability(topic: &str, durability: Durability) -> String {
     if durability.is_partly_relaxed() {
-        let first = if durability.needs_upgrade { " after `corelog cluster upgrade`" } else { "" };
         let command = Command::SetRelaxed(topic.to_owned()).line(&[]);
         return format!(
             "relaxed. With acks=1 or without followers, crashes can lose the newest records.\n\
              acks=all with followers still waits for the flush. To relax that too,\n\
-             set the config again{first}: {command}"
+             set the config again: {command}"
         );
     }
     if durability.is_relaxed {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use corelog_broker::http_memory::RequestMemory;
 use corelog_broker::security::authorizer::Authorizer;
 use corelog_broker::security::caller::Caller;
-use engine_metadata::metadata::{MetadataImage, features};
+use engine_metadata::metadata::MetadataImage;
 use registry::{Change, Error, ParseError, Parsers, Query, Reply, ResolvedSchema, SchemaKey, Session, View, view_for};
 use schemas::{Analysis, Format, Incompatibility, Source};
 
@@ -65,16 +65,15 @@ impl Registry {
     fn with_session<T>(&self, access: &CallerAccess, work: impl FnOnce(&Session<'_>) -> T) -> T {
         let parsers = RequestParsers { workers: &self.workers, started_at: now() };
         let cluster_id = self.node.config.shared.image().cluster_id.clone();
-        let version = features::version(&self.node.config.shared.image());
-        let session = Session::new(access, &parsers, &cluster_id, self.store.max_state_bytes()).at_version(version);
+        let session = Session::new(access, &parsers, &cluster_id, self.store.max_state_bytes());
         let result = work(&session);
         if let Some((subject, id)) = session.take_ambiguous_match() {
             tracing::warn!(
                 subject,
                 id,
                 "a producer got a Protobuf schema with ambiguous message indexes; if its records are nested messages \
-                 that follow a map, consumers may read another type; finalize the upgrade, and let the producer \
-                 register the latest schema"
+                 that follow a map, consumers may read another type; let the producer register the latest \
+                 schema"
             );
         }
         result

@@ -1,6 +1,5 @@
 //! Tests how the command line and the HTTP API choose, show and explain a topic's durability.
 
-use engine_runtime::version::Version;
 use serde_json::{Value, json};
 use wire::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 
@@ -24,12 +23,12 @@ fn start(folder: &Folder, setting: &str) -> (Broker, Cli, Http) {
 }
 
 #[track_caller]
-fn assert_described(cli: &Cli, topic: &str, words: &str) {
+pub(crate) fn assert_described(cli: &Cli, topic: &str, words: &str) {
     let text = cli.ok(&format!("topic describe {topic}"));
     assert!(text.contains(words), "{text}");
 }
 
-fn apply(cli: &Cli, file: &str) -> Value {
+pub(crate) fn apply(cli: &Cli, file: &str) -> Value {
     cli.run_with_input("apply -f - --prune-configs --yes --json", file.as_bytes()).expect_status(0).json()["changes"]
         .take()
 }
@@ -76,32 +75,6 @@ fn a_topic_has_the_durability_of_its_weakest_replica() {
             assert_described(&cli, topic, &format!("Durability: {durability}. "));
         }
     }
-}
-
-#[test]
-fn an_upgrade_lists_the_relaxed_topics_and_only_a_request_for_one_weakens_it() {
-    let folder = Folder::new("durability-upgrade");
-    let (broker, cli, _) = start(&folder, "corelog.version.max=2");
-    cli.ok("topic create a b c --config durability=relaxed");
-    cli.ok("topic create flushed");
-    assert_described(&cli, "a", "set the config again after `corelog cluster upgrade`");
-    broker.stop();
-
-    let (_broker, cli, http) = start(&folder, &format!("corelog.version.max={}", Version::LATEST));
-    let listed = || cli.json("cluster upgrade")["partly_relaxed_topics"].take();
-    let upgraded = cli.ok("cluster upgrade");
-    assert!(upgraded.contains("  corelog topic alter b --config durability=relaxed\n"), "{upgraded}");
-    assert_eq!(apply(&cli, "[[topic]]\nname = 'a'\nconfig = { durability = 'relaxed' }"), json!([]));
-    cli.ok("topic alter b --config retention.ms=30d");
-    cli.ok("topic alter c --config durability=relaxed --dry-run");
-    assert_eq!(listed(), json!(["a", "b", "c"]));
-    assert_described(&cli, "a", "set the config again: corelog topic alter a --config durability=relaxed");
-
-    let again = "topic alter a --config durability=relaxed";
-    assert!(cli.ok(again).contains("will no longer wait for the flush"));
-    assert!(cli.ok(again).contains("already has these settings"));
-    http.send("PATCH", "topics/b", json!({"configs": {"durability": "relaxed"}})).expect(200);
-    assert_eq!(listed(), json!(["c"]));
 }
 
 #[test]

@@ -17,7 +17,7 @@ use crate::metrics::{get, http_address};
 
 const IN_SYNC: &str = "/ready?in-sync=1";
 const AUTOMATIC: [&str; 2] = ["--set", "controller.auto.replace.disk=true"];
-const OLD_BUILD: [&str; 2] = ["--set", "corelog.version.max=1"];
+const OLD_BUILD: [&str; 2] = ["--set", "corelog.version.max=3"];
 /// Makes a test build support [`Version::NEXT`].
 pub(crate) const NEXT_BUILD: [&str; 2] = ["--set", "corelog.version.max=5"];
 
@@ -255,17 +255,17 @@ fn a_cluster_is_upgraded_only_when_every_node_supports_the_version() {
     };
     (0..2).for_each(|number| roll(&mut cluster, number, &NEXT_BUILD));
     let error = cluster.cluster_command(0, &["upgrade"]).expect_err("node 2 is too old");
-    assert!(error.contains("node 2 supports levels up to 1"), "{error}");
+    assert!(error.contains("node 2 supports levels up to 3"), "{error}");
     roll(&mut cluster, 1, &OLD_BUILD);
     (1..3).for_each(|number| roll(&mut cluster, number, &NEXT_BUILD));
     await_some("a successful dry run", || cluster.cluster_command(0, &["upgrade", "--dry-run"]).ok());
-    assert_eq!(cluster.await_status(0, "a status", |_| true)["version"], 1);
+    assert_eq!(cluster.await_status(0, "a status", |_| true)["version"], 3);
 
     // Node 2 misses the upgrade, so only its peers can tell it. Node 1 finds the upgrade in its own log as well.
     cluster.stop(2);
     let output = cluster.cluster_command(0, &["upgrade"]).expect("all nodes have reported the next version");
-    assert!(output.contains(&format!("from corelog.version 1 to {}", Version::NEXT)), "{output}");
-    let error = cluster.cluster_command(0, &["upgrade", "--to", "1"]).expect_err("a downgrade");
+    assert!(output.contains(&format!("from corelog.version 3 to {}", Version::NEXT)), "{output}");
+    let error = cluster.cluster_command(0, &["upgrade", "--to", "3"]).expect_err("a downgrade");
     assert!(error.contains("cannot be downgraded"), "{error}");
     cluster.stop(1);
     for number in [2, 1, 3] {

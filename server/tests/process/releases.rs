@@ -3,10 +3,13 @@
 //! `UPDATE_GOLDEN=1` writes the missing fixtures of the version in `Cargo.toml`. It never replaces a file.
 
 mod interfaces;
+mod level_1;
 mod stored;
 
 use std::fs;
 use std::path::Path;
+
+use engine_runtime::version::Version;
 
 /// Returns each release with the contents of its fixture `name`. `generate` returns that fixture for this build.
 fn fixtures(name: &str, generate: impl FnOnce() -> Vec<u8>) -> Vec<(String, Vec<u8>)> {
@@ -22,5 +25,8 @@ fn fixtures(name: &str, generate: impl FnOnce() -> Vec<u8>) -> Vec<(String, Vec<
         let contents = fs::read(release.path().join(name)).expect("every release has the fixture");
         (release.file_name().to_string_lossy().into_owned(), contents)
     };
-    fs::read_dir(root).expect("the folder exists").map(|entry| read(entry.expect("an entry"))).collect()
+    let all =
+        Vec::from_iter(fs::read_dir(root).expect("the folder exists").map(|entry| read(entry.expect("an entry"))));
+    assert!(all.len() >= usize::from(Version::RELEASED.0), "every released level needs the fixture of a release");
+    all
 }

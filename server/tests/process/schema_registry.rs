@@ -228,17 +228,17 @@ fn the_topic_of_another_registry_is_served_and_taken_over() {
     assert_eq!(register(&http, "c", &record_schema("C")), 1_001);
 }
 
-const RELEASE_TOPIC: &str = "topic alter _schemas --config schema.registry.owner=none";
+pub(crate) const RELEASE_TOPIC: &str = "topic alter _schemas --config schema.registry.owner=none";
 
 /// Deletes the topic in the way that the first refusal describes.
-fn delete_topic(cli: &Cli) {
+pub(crate) fn delete_topic(cli: &Cli) {
     cli.fails("topic delete _schemas --yes", 1, RELEASE_TOPIC);
     cli.ok(&format!("{RELEASE_TOPIC} --yes"));
     cli.ok("topic delete _schemas --yes");
 }
 
 /// The registry reserves the ids of one read before it begins the next.
-fn await_reservation(broker: &Broker) {
+pub(crate) fn await_reservation(broker: &Broker) {
     for _ in 0..2 {
         registry_of(&broker.log()).get("/registry/subjects").expect(200);
     }
@@ -251,33 +251,6 @@ fn a_topic_without_ids_can_be_deleted() {
     registry_of(&broker.log()).send("PUT", "/registry/config", json!({ "compatibility": "FULL" })).expect(200);
     await_reservation(&broker);
     delete_topic(&Cli::new(broker.address));
-}
-
-#[test]
-fn an_id_of_level_1_keeps_its_meaning_after_the_upgrade_and_the_deletion_of_the_topic() {
-    let folder = Folder::new("registry-deletion");
-    let flags = "--listen 127.0.0.1:0 --http 127.0.0.1:0";
-    let broker = start(&folder, &format!("{flags} --set corelog.version.max=1")).expect("the broker starts");
-    assert_eq!(register(&registry_of(&broker.log()), "a", &record_schema("Cents")), 1);
-    Cli::new(broker.address).fails("topic delete _schemas --yes", 1, "corelog cluster upgrade");
-    assert!(broker.stop().status.success());
-
-    // Only a node that serves the registry reads the topic, and so learns which ids to reserve.
-    let broker = start(&folder, &format!("{flags} --console off")).expect("the broker starts");
-    let cli = Cli::new(broker.address);
-    cli.ok("cluster upgrade --yes");
-    cli.fails(&format!("{RELEASE_TOPIC} --yes"), 1, "are not reserved yet");
-    assert!(broker.stop().status.success());
-
-    let broker = start(&folder, flags).expect("the broker starts");
-    await_reservation(&broker);
-    delete_topic(&Cli::new(broker.address));
-    assert!(broker.stop().status.success());
-
-    let broker = start(&folder, flags).expect("the broker starts");
-    let http = registry_of(&broker.log());
-    assert_eq!(["Age", "Name"].map(|name| register(&http, name, &record_schema(name))), [1_001, 1_002]);
-    http.get("/registry/schemas/ids/1").expect(404);
 }
 
 #[test]

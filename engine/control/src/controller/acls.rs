@@ -4,9 +4,7 @@ use std::collections::BTreeSet;
 
 use engine_metadata::metadata::acls::{AclBinding, AclFilter, CLUSTER_NAME, Host, ResourceType};
 use engine_metadata::metadata::records::MetadataRecord;
-use engine_metadata::metadata::{MetadataImage, features};
 use engine_runtime::io::BYTES_COPIED_PER_COST;
-use engine_runtime::version::Version;
 use wire::protocol::{ApiError, ErrorCode};
 
 use super::Context;
@@ -24,7 +22,7 @@ pub(super) async fn create(context: &mut Context<'_>, bindings: &[AclBinding]) -
     for binding in bindings {
         context.yield_budget.spend(1).await;
         let is_new = !context.image.acls.contains(binding);
-        let checked = if is_new { check(context.image, binding) } else { Ok(()) };
+        let checked = if is_new { check(binding) } else { Ok(()) };
         let result = checked.and_then(|()| check_change_limit(fresh.len()));
         if result.is_ok() && is_new {
             fresh.insert(binding.clone());
@@ -88,7 +86,7 @@ fn check_change_limit(used: usize) -> Result<(), ApiError> {
     Err(ApiError::new(ErrorCode::PolicyViolation, reason))
 }
 
-fn check(image: &MetadataImage, binding: &AclBinding) -> Result<(), ApiError> {
+fn check(binding: &AclBinding) -> Result<(), ApiError> {
     let invalid = |reason: String| Err(ApiError::new(ErrorCode::InvalidRequest, reason));
     let resource = &binding.resource;
     if resource.name.is_empty() {
@@ -102,28 +100,20 @@ fn check(image: &MetadataImage, binding: &AclBinding) -> Result<(), ApiError> {
         let detail = "no colon is present separating the principal type from the principal name";
         return invalid(format!("Could not parse principal from `{principal}` ({detail})"));
     }
-    check_host(image, &binding.rule.host)
+    check_host(&binding.rule.host)
 }
 
 /// Checks the host of a new ACL (KIP-1276).
 ///
 /// # Errors
-/// INVALID_REQUEST for an empty host or a malformed range. UNSUPPORTED_VERSION for a range below level 2 of
-/// `corelog.version`, because a node of version 0.1.0 would ignore it.
-pub fn check_host(image: &MetadataImage, host: &str) -> Result<(), ApiError> {
-    let (error, reason) = match Host::parse(host) {
-        _ if host.is_empty() => {
-            (ErrorCode::InvalidRequest, "The host cannot be empty. For all hosts, use *.".to_owned())
+/// INVALID_REQUEST for an empty host or a malformed range.
+pub fn check_host(host: &str) -> Result<(), ApiError> {
+    let reason = match Host::parse(host) {
+        _ if host.is_empty() => "The host cannot be empty. For all hosts, use *.".to_owned(),
+        Host::MalformedRange => {
+            format!("Invalid CIDR notation '{host:.100}': expected a range such as 10.0.0.0/8 or 2001:db8::/32.")
         }
-        Host::MalformedRange => (
-            ErrorCode::InvalidRequest,
-            format!("Invalid CIDR notation '{host:.100}': expected a range such as 10.0.0.0/8 or 2001:db8::/32."),
-        ),
-        Host::Range(..) if features::version(image) < Version::V2 => (
-            ErrorCode::UnsupportedVersion,
-            "An address range in an ACL needs corelog.version 2. Run `corelog cluster upgrade`.".to_owned(),
-        ),
         _ => return Ok(()),
     };
-    Err(ApiError::new(error, reason))
+    Err(ApiError::new(ErrorCode::InvalidRequest, reason))
 }

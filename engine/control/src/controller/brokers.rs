@@ -18,10 +18,9 @@ use engine_metadata::metadata::degraded::BrokerCondition;
 use engine_metadata::metadata::elections::Contest;
 use engine_metadata::metadata::image::Topic;
 use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
-use engine_metadata::metadata::{MetadataImage, MetadataRecord, features};
+use engine_metadata::metadata::{MetadataImage, MetadataRecord};
 use engine_runtime::ids::PartitionId;
 use engine_runtime::stats::ForcedElectionReason;
-use engine_runtime::version::Version;
 use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use super::Context;
@@ -271,11 +270,11 @@ pub(super) async fn unregister(context: &mut Context<'_>, id: i32) -> Result<(),
     Ok(())
 }
 
-/// Sets the condition of one process of a broker. Does nothing before level 2, or if an operator has degraded the broker.
+/// Sets the condition of one process of a broker. Does nothing if an operator has degraded the broker.
 pub(super) fn set_condition(context: &mut Context<'_>, id: i32, incarnation: Uuid, condition: Option<BrokerCondition>) {
     let image = context.image;
     let before = image.conditions.get(&id).copied();
-    let may_change = features::version(image) >= Version::V2 && before != Some(BrokerCondition::LeavesIsr);
+    let may_change = before != Some(BrokerCondition::LeavesIsr);
     if may_change && before != condition && image.incarnation(id) == Some(incarnation) {
         context.records.push(MetadataRecord::BrokerCondition { id, condition });
     }

@@ -84,9 +84,8 @@ fn check_corelog_version(
     if level == current {
         return Ok(());
     }
-    // A single node has no voters and reports nothing about itself.
-    let brokers = image.brokers.keys().filter(|_| !image.voters.is_empty());
-    let nodes: BTreeSet<i32> = brokers.chain(image.voters.keys()).chain([&settings.node_id]).copied().collect();
+    let mut nodes = reporting_nodes(image);
+    nodes.insert(settings.node_id);
     let too_old =
         |id: i32| match if id == settings.node_id { Some(settings.max_version()) } else { max_version_of(image, id) } {
             Some(max) => (max.level() < level).then(|| format!("node {id} supports levels up to {max}")),
@@ -111,8 +110,16 @@ fn check_corelog_version(
     ))
 }
 
-/// Returns the record that sets the version of a new cluster.
-pub(super) fn initial_version(version: Version) -> MetadataRecord {
+/// Returns the voters and the registered brokers. A single node has no voters, and reports nothing about itself.
+pub(super) fn reporting_nodes(image: &MetadataImage) -> BTreeSet<i32> {
+    if image.voters.is_empty() {
+        return BTreeSet::new();
+    }
+    image.brokers.keys().chain(image.voters.keys()).copied().collect()
+}
+
+/// Returns the record that finalizes `version`.
+pub(super) fn version_record(version: Version) -> MetadataRecord {
     MetadataRecord::Feature { name: CORELOG_VERSION.to_owned(), level: version.level() }
 }
 

@@ -17,10 +17,9 @@ use engine_metadata::metadata::mirrors::{
 };
 use engine_metadata::metadata::partitions::PartitionState;
 use engine_metadata::metadata::remote::{MAX_SAVED_PRODUCER_ID, RESTORE_PRODUCER_ID_GAP};
-use engine_metadata::metadata::{MetadataImage, MetadataRecord, features, random_id};
+use engine_metadata::metadata::{MetadataRecord, random_id};
 use engine_runtime::ids::PartitionId;
 use engine_runtime::link::field::{fields, variants};
-use engine_runtime::version::Version;
 pub use topics::SourceTopic;
 use wire::protocol::{ApiError, ErrorCode, Uuid};
 
@@ -83,7 +82,7 @@ pub enum MirrorChange {
     Resync {
         /// The ids of the topics.
         topics: BTreeSet<Uuid>,
-        /// The topics on the source. Version 0.1.0 sends none, and the next round then creates the copies.
+        /// The topics on the source.
         sources: Vec<SourceTopic>,
     },
     /// Makes the read-only topic with this id follow its source. Holds [`Position::attachment`] for each partition,
@@ -108,13 +107,13 @@ pub enum MirrorChange {
     AcceptSource,
 }
 variants!(MirrorChange {
-    1 => Create { settings, source_cluster_id, now_ms, #[since(V2)] excluded_topics },
-    2 => Alter { before, after, retries, #[since(V2)] excluded_topics },
+    1 => Create { settings, source_cluster_id, now_ms, excluded_topics },
+    2 => Alter { before, after, retries, excluded_topics },
     3 => Delete(deletes_topics),
     4 => Promote(topics, needs_fence),
     5 => CancelPromotion,
     6 => Failover(topics, now_ms),
-    7 => Resync { topics, #[since(V2)] sources },
+    7 => Resync { topics, sources },
     8 => Attach(topic_id, topic, cuts),
     9 => Claim(term),
     10 => Topics(term, topics),
@@ -178,7 +177,7 @@ async fn apply(context: &mut Context<'_>, name: &str, change: &MirrorChange, res
     match change {
         MirrorChange::Create { settings, source_cluster_id, now_ms, excluded_topics } => {
             create(context, name, settings, source_cluster_id, *now_ms)?;
-            set_exclude_pattern(context, name, excluded_topics)?;
+            set_exclude_pattern(context, name, excluded_topics);
         }
         MirrorChange::Alter { before, after, retries, excluded_topics } => {
             let mirror = find()?;
@@ -186,7 +185,7 @@ async fn apply(context: &mut Context<'_>, name: &str, change: &MirrorChange, res
                 return Err(invalid("The mirror has changed meanwhile; run the command again."));
             }
             store(context, name, Mirror { settings: after.clone(), ..mirror.clone() });
-            excluded_topics.iter().try_for_each(|pattern| set_exclude_pattern(context, name, pattern))?;
+            excluded_topics.iter().for_each(|pattern| set_exclude_pattern(context, name, pattern));
             if *retries {
                 clear_stops(context, name);
             }
@@ -278,24 +277,10 @@ fn store(context: &mut Context<'_>, name: &str, mirror: Mirror) {
     }
 }
 
-/// Checks that a cluster can store the `--exclude-topics` `pattern`.
-///
-/// # Errors
-/// UNSUPPORTED_VERSION below level 2, at which a node of version 0.1.0 may run the rounds.
-pub fn check_exclude_pattern(image: &MetadataImage, pattern: &str) -> Result<(), ApiError> {
-    if pattern.is_empty() || features::version(image) >= Version::V2 {
-        return Ok(());
-    }
-    let reason = "--exclude-topics needs corelog.version 2. Run `corelog cluster upgrade`, or narrow --topics.";
-    Err(ApiError::new(ErrorCode::UnsupportedVersion, reason))
-}
-
-fn set_exclude_pattern(context: &mut Context<'_>, name: &str, pattern: &str) -> Outcome {
-    check_exclude_pattern(context.image, pattern)?;
+fn set_exclude_pattern(context: &mut Context<'_>, name: &str, pattern: &str) {
     if context.image.mirrors.exclude_pattern(name) != pattern {
         context.records.push(MetadataRecord::MirrorExcludePattern { name: name.to_owned(), pattern: pattern.into() });
     }
-    Ok(())
 }
 
 fn set_history(context: &mut Context<'_>, name: &str, history: Option<SourceHistory>) {
@@ -410,7 +395,7 @@ async fn delete(context: &mut Context<'_>, name: &str, deletes_topics: bool) -> 
     }
     let excluded = image.mirrors.exclusions.iter().filter(|(_, owner)| *owner == name);
     context.records.extend(excluded.map(|(topic, _)| end_exclusion(topic)));
-    set_exclude_pattern(context, name, "")?;
+    set_exclude_pattern(context, name, "");
     set_history(context, name, None);
     denials::forget(context, name, |_| true);
     context.records.push(MetadataRecord::Mirror { name: name.to_owned(), mirror: None });

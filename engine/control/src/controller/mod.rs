@@ -15,6 +15,7 @@ mod entry_space;
 pub mod features;
 pub mod handovers;
 mod isr;
+pub mod migration;
 pub mod mirrors;
 pub mod node_info;
 pub mod operations;
@@ -80,7 +81,7 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Adds partition records. From level 3, a new leader or a contest counts as forced if the previous state passes
+    /// Adds partition records. A new leader or a contest counts as forced if the previous state passes
     /// `is_forced`.
     fn add_elections(
         &mut self,
@@ -94,7 +95,6 @@ impl Context<'_> {
                 && state.leader != before.leader
                 && (state.leader != NO_LEADER || state.contest.is_some())
                 && is_forced(before)
-                && self.image.has_handovers()
             {
                 *self.forced_elections.entry((before.leader, reason)).or_default() += 1;
             }
@@ -441,7 +441,7 @@ impl Controller {
         }
         let records = [
             MetadataRecord::Cluster { id: instance_id().to_string() },
-            features::initial_version(self.settings.max_version()),
+            features::version_record(self.settings.max_version()),
         ];
         let chosen_id = chosen_id.map(|id| MetadataRecord::ChosenClusterId { id: id.to_owned() });
         records.into_iter().chain(chosen_id).collect()

@@ -286,8 +286,7 @@ impl<'a> PartitionChange<'a> {
             return false;
         }
         let leader = self.after.leader;
-        let is_running = self.keeps_leader() && self.after.isr.contains(&leader) && !self.image.is_fenced(leader);
-        is_running && self.image.has_handovers()
+        self.keeps_leader() && self.after.isr.contains(&leader) && !self.image.is_fenced(leader)
     }
 
     /// Holds an unclean election, whose winner becomes the only ISR member. Returns `None` if it has no

@@ -6,13 +6,12 @@ use std::collections::BTreeMap;
 use engine_metadata::metadata::configs::effective::always_flushes;
 use engine_metadata::metadata::configs::topic_configs::DURABILITY;
 use engine_metadata::metadata::partitions::PartitionState;
-use engine_metadata::metadata::{MetadataImage, MetadataRecord, features};
+use engine_metadata::metadata::{MetadataImage, MetadataRecord};
 use engine_runtime::ids::PartitionId;
-use engine_runtime::version::Version;
 
 use super::{Context, ControllerRequest};
 
-/// From level 3, allows receipts for the topics that the records of `context` set to `durability=relaxed`.
+/// Allows receipts for the topics that the records of `context` set to `durability=relaxed`.
 ///
 /// A topic that was relaxed before level 3 has no such record. It keeps the older promise, under which `acks=all` with
 /// followers waits for the flush, until its `durability` is set again.
@@ -20,9 +19,6 @@ use super::{Context, ControllerRequest};
 /// A restore and a mirror only carry the config over, and must not weaken a topic. A backup does not tell whether its
 /// topic had the flag, so a restored topic never gets it. A mirror's copy gets it if the topic that it replaces had it.
 pub(super) fn allow_receipts(context: &mut Context<'_>, request: &ControllerRequest) {
-    if features::version(context.image) < Version::V3 {
-        return;
-    }
     let is_carried_over = matches!(request, ControllerRequest::RestoreRemote(_) | ControllerRequest::ChangeMirror(..));
     let had_flag = |name: &str| context.image.topic(name).is_some_and(|topic| topic.allows_receipts);
     let mut exempt = Vec::new();

@@ -17,7 +17,7 @@ use engine_runtime::link::field::variants;
 use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use super::partition_change::PartitionChange;
-use super::{Context, NewTopic, schemas, topics};
+use super::{Context, NewTopic, topics};
 
 type Configs = BTreeMap<String, String>;
 
@@ -143,7 +143,7 @@ pub(super) fn restore(context: &mut Context<'_>, restore: &RemoteRestore) -> Res
                 MetadataRecord::ProducerIds { next } => {
                     *next > image.next_producer_id && *next < MAX_SAVED_PRODUCER_ID * 2
                 }
-                MetadataRecord::SchemaIds(ids) => schemas::can_reserve_ids(image) && ids.end > image.schema_ids.end,
+                MetadataRecord::SchemaIds(ids) => ids.end > image.schema_ids.end,
                 MetadataRecord::RemotePurge { topic_id, is_done: false } if free_purges > 0 => {
                     free_purges -= 1;
                     !image.topics.contains_key(topic_id)

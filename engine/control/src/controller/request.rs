@@ -238,13 +238,9 @@ variants!(ControllerRequest {
     35 => Operations(json),
     36 => ChangeMirror(name, change),
     37 => UpdateMirroredPartitions(updates),
-    #[since(V2)]
     38 => SetCondition { id, incarnation, condition },
-    #[since(V2)]
     39 => RelieveLeaders(ids),
-    #[since(V2)]
     40 => ReserveSchemaIds { topic_id, end },
-    #[since(V3)]
     41 => ExpireHandovers(leader),
     #[since(V4)]
     42 => ReportLogEnds(reports),

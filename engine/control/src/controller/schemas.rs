@@ -3,23 +3,14 @@
 use std::collections::BTreeMap;
 
 use engine_metadata::metadata::configs::topic_configs::{REGISTRY_OWNER, RegistryOwner, registry_owner};
-use engine_metadata::metadata::{MetadataImage, MetadataRecord, features};
-use engine_runtime::version::Version;
+use engine_metadata::metadata::{MetadataImage, MetadataRecord};
 use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use super::Context;
 
-/// Returns true if the cluster's version has the record of a reservation.
-pub fn can_reserve_ids(image: &MetadataImage) -> bool {
-    features::version(image) >= Version::V2
-}
-
 /// Reserves the ids below `end`. A deleted topic gets none, because its successor starts at the reserved end.
 pub(super) fn reserve_ids(context: &mut Context<'_>, topic_id: Uuid, end: i64) -> Result<(), ApiError> {
     let image = context.image;
-    if !can_reserve_ids(image) {
-        return Err(ApiError::plain(ErrorCode::UnsupportedVersion));
-    }
     if !image.topics.contains_key(&topic_id) {
         return Err(ApiError::plain(ErrorCode::UnknownTopicOrPartition));
     }
@@ -44,7 +35,7 @@ pub(super) fn check_configs(
         return Ok(());
     }
     let is_released = is_written_by_registry(image, id) && registry_owner(configs) != RegistryOwner::Corelog;
-    if !is_released || !can_reserve_ids(image) || image.schema_ids.topic_id == id {
+    if !is_released || image.schema_ids.topic_id == id {
         return Ok(());
     }
     let reason = format!(
@@ -61,10 +52,9 @@ pub(super) fn check_deletion(image: &MetadataImage, id: Uuid) -> Result<(), ApiE
         return Ok(());
     }
     let name = &image.topics[&id].name;
-    let upgrade = if can_reserve_ids(image) { "" } else { "`corelog cluster upgrade`, so that no id is reused, and " };
     let reason = format!(
         "The topic {name} stores the schemas of the registry, without which records cannot be decoded. To delete it \
-         anyway, first run {upgrade}`corelog topic alter {name} --config {REGISTRY_OWNER}=none`."
+         anyway, first run `corelog topic alter {name} --config {REGISTRY_OWNER}=none`."
     );
     Err(ApiError::new(ErrorCode::PolicyViolation, reason))
 }

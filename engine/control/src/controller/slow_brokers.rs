@@ -12,10 +12,9 @@ use std::time::Duration;
 
 use engine_metadata::metadata::brokers::FenceReason;
 use engine_metadata::metadata::degraded::{AUTO_DEGRADE, BrokerCondition, SlowCause};
-use engine_metadata::metadata::{MetadataImage, Settings, features};
+use engine_metadata::metadata::{MetadataImage, Settings};
 use engine_runtime::io::Instant;
 use engine_runtime::stats::health::SlowBroker;
-use engine_runtime::version::Version;
 use evidence::Evidence;
 use report::{HealthReport, Reports, WINDOW};
 use wire::protocol::Uuid;
@@ -95,7 +94,7 @@ impl History {
 
     fn on_fenced(&mut self, now: Instant) {
         self.fenced_at.push(now);
-        // A broker of version 1 sends no reports, and could never recover.
+        // Only reports can show a recovery, so a broker without any is not named.
         if self.fenced_at.len() > 1 && self.reports.iter().next().is_some() {
             let symptoms = [(self.paused_at, SlowCause::Pauses), (self.stalled_at, SlowCause::Disk)];
             let recent = symptoms.into_iter().find(|(at, _)| at.is_some_and(|at| now.since(at) < FENCING_PERIOD));
@@ -231,8 +230,7 @@ impl SlowBrokerDetector {
         let is_candidate = |id: &i32| !image.conditions.contains_key(id) || degraded_for(image, *id).is_some();
         let current = self.brokers.iter().filter(|(id, it)| image.incarnation(**id) == Some(it.incarnation));
         let slow = current.filter(|(id, _)| is_candidate(id)).filter_map(|(id, it)| Some((*id, it.slowness?)));
-        let is_allowed =
-            || features::version(image) >= Version::V2 && image.broker_values(settings).boolean(AUTO_DEGRADE);
+        let is_allowed = || image.broker_values(settings).boolean(AUTO_DEGRADE);
         let first = slow.clone().min_by_key(|(id, it)| (!image.is_degraded(*id), it.since));
         let Some((first, _)) = first.filter(|_| is_allowed()) else { return BTreeMap::new() };
         let mut running = image.conditions.iter().filter(|(id, _)| !image.is_fenced(**id));

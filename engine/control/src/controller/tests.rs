@@ -13,6 +13,7 @@ use engine_metadata::metadata::image::Topic;
 use engine_metadata::metadata::partitions::{IsrChange, PartitionState};
 use engine_metadata::metadata::records;
 use engine_runtime::limits::INTERNAL_PARTITIONS;
+use engine_runtime::version::Version;
 use futures_lite::future::block_on;
 use wire::protocol::{ApiError, ErrorCode, Uuid};
 
@@ -41,6 +42,8 @@ impl Cluster {
         let configs = static_configs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
         let settings = Settings::new(1, configs.collect()).expect("valid settings");
         let mut cluster = Cluster { controller: Controller::new(settings), rng: 0, are_leaders_stalled: false };
+        cluster.controller =
+            cluster.controller.with_records(&[super::features::version_record(Version::OLDEST_RUNNING)]);
         let broker = Broker { id: 1, shards: 1, ..Broker::default() };
         cluster.handle(ControllerRequest::RegisterBroker(broker));
         cluster
@@ -616,7 +619,7 @@ fn feature_level_requires_support_of_all_nodes() {
     });
     let disabled = MetadataRecord::Feature { name: SHARE_VERSION.to_owned(), level: 0 };
     cluster.controller.apply(&[&voters[..], &[disabled]].concat(), 2).expect("the records apply");
-    let mut node_info = local_node_info(engine_runtime::version::Version::LATEST, None);
+    let mut node_info = local_node_info(Version::LATEST, None);
     node_info.features.remove(SHARE_VERSION);
     let announcement = node_info::NodeAnnouncement { id: 2, directory_id, address: "new:9093".to_owned(), node_info };
     let wrong_directory = node_info::NodeAnnouncement { directory_id: Uuid([3; 16]), ..announcement.clone() };

@@ -14,7 +14,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use engine_metadata::metadata::elections::Contest;
 use engine_metadata::metadata::records::encode_all;
-use engine_metadata::metadata::{MetadataDelta, MetadataImage, MetadataRecord};
+use engine_metadata::metadata::{MetadataDelta, MetadataImage, MetadataRecord, features};
 use engine_runtime::io::{Instant, Io, YieldBudget};
 use engine_runtime::link::frame::Sender;
 use wire::protocol::{ApiError, ErrorCode};
@@ -29,7 +29,7 @@ use crate::controller::returning::ReturningBrokers;
 use crate::controller::sessions::{Admission, Sessions};
 use crate::controller::slow_brokers::SlowBrokerDetector;
 use crate::controller::voters::{AUTO_JOIN, AUTO_REPLACE_DISK};
-use crate::controller::{Controller, ControllerReply, ControllerRequest, Decision};
+use crate::controller::{Controller, ControllerReply, ControllerRequest, Decision, migration};
 
 /// Maximum number of controller requests that share one entry.
 const MAX_REQUESTS_PER_COMMIT: usize = 1024;
@@ -300,7 +300,14 @@ impl QuorumController {
         if self.proposed.is_some() {
             return self.sessions.compensate_for_pause(now);
         }
-        let due = if self.is_single_node { None } else { self.sessions.poll(now, self.controller.image()) };
+        // Every decision about brokers can write records that a version below the oldest running one does not have.
+        let can_serve = features::can_serve(self.image());
+        if !can_serve {
+            self.sessions.compensate_for_pause(now);
+            self.registrations.clear();
+        }
+        let has_sessions = can_serve && !self.is_single_node;
+        let due = if has_sessions { self.sessions.poll(now, self.controller.image()) } else { None };
         if self.term.is_none() {
             return self.registrations.clear();
         }
@@ -308,7 +315,7 @@ impl QuorumController {
         let first = first(&self.controller);
         let (controller, data) = (self.controller.with_records(&first), encode_all(&first).into());
         let mut draft = Draft { controller, data, changes_voters: !first.is_empty(), records: first };
-        if !self.is_single_node {
+        if has_sessions {
             self.supervise_brokers(&mut draft, due, now).await;
         }
         // A failover waits for the entry in flight, so requests do not make an entry larger than they must.
@@ -401,7 +408,7 @@ impl QuorumController {
             self.add(draft, &ControllerRequest::ExpireHandovers(leader)).await;
         }
         let image = draft.controller.image();
-        if !draft.data.is_empty() && image.has_stopping_broker() && image.has_handovers() {
+        if !draft.data.is_empty() && image.has_stopping_broker() {
             self.add(draft, &ControllerRequest::RelieveLeaders(self.slow_brokers.cut_off())).await;
         }
     }
@@ -465,6 +472,9 @@ impl QuorumController {
     /// must be handled again for the next entry: this one is full, would get a second voter change, or has received
     /// only a part of the request's change.
     async fn add(&self, draft: &mut Draft, request: &ControllerRequest) -> Option<ControllerReply> {
+        if let Err(error) = migration::check_request(draft.controller.image(), request) {
+            return Some(request.rejected(&error));
+        }
         let (io, yield_budget) = (&self.io, YieldBudget::new(&self.io));
         let Decision { records, reply, after, reached_limit, forced_elections } =
             draft.controller.handle(request, &mut || io.random_u64(), &yield_budget).await;

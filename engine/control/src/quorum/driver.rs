@@ -299,8 +299,6 @@ impl<'a> Driver<'a> {
                 Ok(to_json(&self.status(id).await?))
             }
             OperationsRequest::LeaveIsr { node } => {
-                // A deposed controller forwards its steps, and a link of level 1 cannot carry this one.
-                checks::check_leave_isr(&image, node)?;
                 self.submit(Step::LeaveIsr(node)).await?;
                 Ok(to_json(&()))
             }

@@ -38,7 +38,7 @@ use super::storage::metadata_log::COMPACT_AFTER_BYTES;
 use super::storage::raft_log::{RaftLog, RaftLogRecord};
 use super::voter::{RaftMessage, Voter};
 use crate::controller::sessions::Sessions;
-use crate::controller::{Controller, ControllerReply, ControllerRequest};
+use crate::controller::{Controller, ControllerReply, ControllerRequest, migration};
 
 /// Maximum idle time between two iterations of the event loop during bootstrap, and while a change is in progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -290,8 +290,16 @@ impl<'a> EventLoop<'a> {
                 }
             }
             components.voter.tick();
-            let is_degraded = components.voter.has_vote() && components.active.judge_brokers();
-            components.voter.resign_if_unfit(is_degraded, self.peers.log_failures(), self.config.timing.lease);
+            let handicap = if !components.voter.has_vote() {
+                None
+            } else if components.active.judge_brokers() {
+                Some("its broker is degraded")
+            } else if migration::prefers_other_voter(components.active.image(), self.identity.node_id) {
+                Some("it cannot manage brokers at the cluster's corelog.version")
+            } else {
+                None
+            };
+            components.voter.resign_if_unfit(handicap, self.peers.log_failures(), self.config.timing.lease);
             self.advance(&mut components).await?;
             if components.voter.has_vote() {
                 self.propose(&mut components).await;
@@ -492,12 +500,14 @@ impl<'a> EventLoop<'a> {
     }
 
     /// Returns the metadata records that initialize a new cluster, such as those for its initial voters. They must be
-    /// the first records in the Raft log. The result is empty if the cluster is already initialized.
+    /// the first records in the Raft log. For an existing cluster, returns the next step of its [`migration`].
     ///
     /// A single node has no address, so it records its vote only when it becomes the first node of a cluster.
     fn first_records(&self, controller: &Controller, bootstrap: &BootstrapRecord) -> Vec<MetadataRecord> {
         let mut records = controller.bootstrap_records(|| bootstrap.cluster_id, self.cluster_id.expected());
-        if !records.is_empty() {
+        if records.is_empty() {
+            records = migration::next_records(controller.image(), controller.settings());
+        } else {
             records.extend_from_slice(&self.config.initial_records);
         }
         if controller.image().voters.is_empty() && !self.config.is_single_node() {
@@ -657,7 +667,7 @@ impl<'a> EventLoop<'a> {
             publisher.on_new_term();
             term.into_iter().for_each(|term| tracing::info!(term, "this node is the active controller"));
         }
-        self.member.is_active.set(term.is_some());
+        self.member.is_active.set(term.is_some() && features::can_serve(&image));
         self.member.term_start.set(active.applied_term_start());
         for (to, mut reply) in active.set_term(term) {
             if self.config.is_single_node() {

@@ -31,18 +31,10 @@ variants!(Step {
     6 => End { id, state, outcome, now_ms },
     7 => SetThrottle(id, throttle),
     8 => Undrain(node, now_ms),
-    #[since(V2)]
     9 => LeaveIsr(node),
 });
 fields!(Move { id, from, to, bytes });
-fields!(LoadReport {
-    disk,
-    max_replica_bytes,
-    sizes,
-    counts_overhead,
-    #[since(V2)]
-    rates
-});
+fields!(LoadReport { disk, max_replica_bytes, sizes, counts_overhead, rates });
 
 fields!(HealthReport {
     interval,
@@ -80,14 +72,7 @@ fields!(ConfigSynonym { name, value, source });
 
 fields!(NodeAnnouncement { id, directory_id, address, node_info });
 fields!(Heartbeat { broker, incarnation, echo, is_ready, is_stopping });
-fields!(Registration {
-    broker,
-    directories,
-    suspect_logs,
-    is_disk_replaced,
-    #[since(V3)]
-    recovered_ends
-});
+fields!(Registration { broker, directories, suspect_logs, is_disk_replaced, recovered_ends });
 fields!(RecoveredEnds { ends });
 fields!(SuspectLogs {
     unverified_ends,

@@ -9,11 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::{MetadataImage, features};
+use engine_metadata::metadata::MetadataImage;
 use engine_runtime::io::{Class, Instant, Io};
 use engine_runtime::link::peers::Peers;
 use engine_runtime::stats::health::NEGLIGIBLE_DELAY;
-use engine_runtime::version::Version;
 
 use super::message::Message;
 use crate::controller::slow_brokers::Verdict;
@@ -156,7 +155,7 @@ impl HealthMonitor {
 
     /// Returns the brokers that broker `own` should probe.
     fn targets(&self, image: &MetadataImage, own: i32) -> BTreeSet<i32> {
-        let can_probe = |id: &i32| !image.is_fenced(*id) && features::max_version_of(image, *id) >= Some(Version::V2);
+        let can_probe = |id: &i32| !image.is_fenced(*id);
         let ring = Vec::from_iter(image.brokers.keys().copied().filter(|id| self.wants_probes && can_probe(id)));
         let Some(position) = ring.iter().position(|id| *id == own) else { return BTreeSet::new() };
         let steps = 1..=(ring.len() / 2).min(2);

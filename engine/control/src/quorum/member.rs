@@ -248,7 +248,8 @@ impl Member {
             let cluster_id =
                 log.persistent().bootstrap.as_ref().map(|bootstrap| bootstrap.cluster_id).unwrap_or_default();
             let sender = Sender { cluster_id, cluster_epoch: log.persistent().cluster_epoch(), node_id, incarnation };
-            let own = Greeting { sender, offer: VersionOffer::new(Version::V1, config.settings.max_version()) };
+            let own =
+                Greeting { sender, offer: VersionOffer::new(Version::OLDEST_STORED, config.settings.max_version()) };
             let member = self.clone();
             let peers_io = io.clone();
             let peers = Peers::new(&io, config.trust.clone(), own, move |event| member.receive(&peers_io, event));
@@ -308,7 +309,7 @@ impl Member {
         self.term_start.get()
     }
 
-    /// Returns true if this node believes that it is the active controller.
+    /// Returns true if this node believes that it is the active controller, at a version at which it can serve.
     pub fn is_active(&self) -> bool {
         self.is_active.get()
     }

@@ -83,9 +83,7 @@ variants!(Message {
     12 => Voters(offset, addresses),
     13 => RequestLoad(number),
     14 => Load(number, report),
-    #[since(V2)]
     15 => Health(report),
-    #[since(V2)]
     16 => Verdict(verdict),
 });
 

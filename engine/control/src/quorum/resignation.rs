@@ -10,7 +10,7 @@ use engine_runtime::io::Instant;
 /// For how long an unfit voter lets the others campaign. This exceeds the longest election timeout.
 const MIN_CAMPAIGN_DELAY: Duration = Duration::from_secs(2);
 const MAX_CAMPAIGN_DELAY: Duration = Duration::from_secs(8);
-/// For how long a resignation counts. A degraded leader resigns at most once in this time.
+/// For how long a resignation counts. A leader with a handicap resigns at most once in this time.
 const RESIGNATION_PERIOD: Duration = Duration::from_mins(1);
 
 /// The state of a leader that has uncommitted entries.
@@ -23,8 +23,8 @@ pub(super) struct Uncommitted {
 
 #[derive(Debug, Default)]
 pub(super) struct Resignation {
-    /// True if this node's broker is degraded, or is about to be.
-    pub is_degraded: bool,
+    /// True if another voter would be a better controller, for example because this node's broker is degraded.
+    pub has_handicap: bool,
     /// Since when the commit index has not advanced, and the state then.
     waiting: Option<(Instant, Uncommitted)>,
     /// The last resignation, and the delay of campaigns after it.
@@ -43,8 +43,8 @@ impl Resignation {
         now.since(since) >= timeout && state.failed_connections > first.failed_connections
     }
 
-    pub(super) fn is_due_to_degradation(&self, now: Instant) -> bool {
-        self.is_degraded && self.recent_delay(now).is_none()
+    pub(super) fn is_due_to_handicap(&self, now: Instant) -> bool {
+        self.has_handicap && self.recent_delay(now).is_none()
     }
 
     fn recent_delay(&self, now: Instant) -> Option<Duration> {
@@ -61,7 +61,7 @@ impl Resignation {
     }
 
     pub(super) fn may_campaign(&self, now: Instant) -> bool {
-        let delay = self.recent_delay(now).or(self.is_degraded.then_some(MIN_CAMPAIGN_DELAY));
+        let delay = self.recent_delay(now).or(self.has_handicap.then_some(MIN_CAMPAIGN_DELAY));
         delay.is_none_or(|delay| now.since(self.leader_seen_at) >= delay)
     }
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use engine_metadata::metadata::brokers::Broker;
 use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
 use engine_runtime::io::{Class, Io};
+use engine_runtime::link::{golden, samples};
 use wire::protocol::{ErrorCode, Uuid};
 
 use super::member::{Member, MemberConfig};
@@ -313,6 +314,6 @@ fn a_log_without_raft_records_is_refused_and_kept() {
 
 #[test]
 fn encodings_match_the_golden_files() {
-    engine_runtime::link::samples::check_golden::<message::Message>("quorum-messages");
-    engine_runtime::link::samples::check_golden::<storage::raft_log::RaftLogRecord>("raft-log-records");
+    samples::check_golden::<message::Message>("quorum-messages", golden::link_versions());
+    samples::check_golden::<storage::raft_log::RaftLogRecord>("raft-log-records", golden::stored_versions());
 }

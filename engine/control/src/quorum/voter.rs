@@ -339,12 +339,12 @@ impl Voter {
         }
     }
 
-    /// Resigns the leadership if appends no longer reach the other voters, or if this node `is_degraded` and the others
-    /// can do without it. `failed_connections` counts the failures of the connections for appends.
-    pub(super) fn resign_if_unfit(&mut self, is_degraded: bool, failed_connections: u64, lease: Duration) {
+    /// Resigns the leadership if appends no longer reach the other voters, or if this node has a `handicap` and the
+    /// others can do without it. `failed_connections` counts the failures of the connections for appends.
+    pub(super) fn resign_if_unfit(&mut self, handicap: Option<&str>, failed_connections: u64, lease: Duration) {
         let now = self.io.now();
         let raft = &mut self.node.raft;
-        self.resignation.is_degraded = is_degraded;
+        self.resignation.has_handicap = handicap.is_some();
         if raft.leader_id != INVALID_ID {
             self.resignation.on_leader_seen(now);
         }
@@ -358,8 +358,12 @@ impl Voter {
                 "the other voters receive this controller's heartbeats, but not its metadata changes, so it resigns; \
                  check the MTU and the packet loss between the nodes"
             );
-        } else if may_resign && self.resignation.is_due_to_degradation(now) && has_successors() {
-            tracing::warn!("this node resigns as the active controller, because its broker is degraded");
+        } else if let Some(handicap) = handicap
+            && may_resign
+            && self.resignation.is_due_to_handicap(now)
+            && has_successors()
+        {
+            tracing::warn!("this node resigns as the active controller, because {handicap}");
         } else {
             return;
         }

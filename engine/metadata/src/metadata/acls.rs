@@ -167,7 +167,7 @@ fields!(AclBinding { resource, rule });
 /// The reason why an ACL applies to no client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Defect {
-    /// Version 0.1.0 has accepted such a host.
+    /// Only metadata from level 1 can have such a host.
     #[error("its host is not a valid address range")]
     MalformedRange,
     /// Another broker may assign such principals, for example roles.
@@ -195,9 +195,19 @@ impl Defect {
 }
 
 impl AclRule {
-    /// Returns true if the rule allows access from an address range, which version 0.1.0 has stored without an effect.
+    /// Returns true if the rule allows access from an address range, which has no effect at level 1.
     pub fn is_range_grant(&self) -> bool {
         self.permission == Permission::Allow && matches!(Host::parse(&self.host), Host::Range(..))
+    }
+}
+
+impl AclBinding {
+    /// Returns a denial for `principal`, which no client has. It keeps this ACL's resource from being without ACLs,
+    /// and thus open to every user under `allow.everyone.if.no.acl.found`.
+    pub fn substitute(&self, principal: &str) -> AclBinding {
+        let principal = principal.to_owned();
+        let rule = AclRule { principal, host: "*".to_owned(), operation: Operation::All, permission: Permission::Deny };
+        AclBinding { resource: self.resource.clone(), rule }
     }
 }
 
@@ -316,14 +326,16 @@ type Rules = BTreeMap<AclRule, Host>;
 struct Client<'a> {
     subject: Subject<'a>,
     address: Option<IpAddr>,
-    ranges_allow: bool,
 }
 
-impl Client<'_> {
+impl<'a> Client<'a> {
+    fn new(subject: Subject<'a>) -> Client<'a> {
+        Client { subject, address: address(subject.host) }
+    }
+
     fn is_subject_of(self, rule: &AclRule, host: Host) -> bool {
         let is_principal = rule.principal == self.subject.principal || rule.principal == ANY_USER;
-        let is_in_force = self.ranges_allow || rule.permission == Permission::Deny || !matches!(host, Host::Range(..));
-        is_principal && is_in_force && (host.matches(self.address, rule.permission) || rule.host == self.subject.host)
+        is_principal && (host.matches(self.address, rule.permission) || rule.host == self.subject.host)
     }
 }
 
@@ -333,16 +345,9 @@ pub struct Acls {
     patterns: BTreeMap<(ResourceType, PatternType), RulesByName>,
     count: usize,
     defect_count: usize,
-    /// True from level 2 of `corelog.version` on. Version 0.1.0 stores an Allow for a range without enforcing it, and
-    /// the upgrade of one node must not grant access.
-    pub(super) ranges_allow: bool,
 }
 
 impl Acls {
-    fn client<'a>(&self, subject: Subject<'a>) -> Client<'a> {
-        Client { subject, address: address(subject.host), ranges_allow: self.ranges_allow }
-    }
-
     /// Returns the number of ACLs.
     pub fn len(&self) -> usize {
         self.count
@@ -433,7 +438,7 @@ impl Acls {
 
     /// Evaluates whether `subject` may perform `operation` on the named resource.
     pub fn authorize(&self, subject: Subject<'_>, kind: ResourceType, name: &str, operation: Operation) -> Decision {
-        let client = self.client(subject);
+        let client = Client::new(subject);
         let mut decision = Decision::NoAcl;
         for rules in self.rules_for_resource(kind, name) {
             decision = match (decision, evaluate(rules, client, operation)) {
@@ -462,7 +467,7 @@ impl Acls {
     /// Returns true if `subject` may perform `operation` on at least one resource of the type, that is, if some allow
     /// pattern is not covered by a deny pattern (Kafka's `Authorizer.authorizeByResourceType`).
     pub fn allows_on_any(&self, subject: Subject<'_>, kind: ResourceType, operation: Operation) -> bool {
-        let client = self.client(subject);
+        let client = Client::new(subject);
         let applies = |(rule, host): (&AclRule, &Host), permission| {
             rule.permission == permission
                 && client.is_subject_of(rule, *host)
@@ -604,20 +609,19 @@ mod tests {
     }
 
     #[test]
-    fn a_range_denies_at_once_and_allows_from_level_2() {
+    fn a_range_allows_and_denies() {
         let rule = |host, permission| acl(PatternType::Literal, "t", ANY_USER, host, Operation::Read, permission);
-        let decide = |bindings: &[AclBinding], ranges_allow| {
-            let acls = Acls { ranges_allow, ..set(bindings) };
+        let decide = |bindings: &[AclBinding]| {
+            let acls = set(bindings);
             let decision = acls.authorize(ANONYMOUS, ResourceType::Topic, "t", Operation::Read);
             let is_allowed = acls.allows_on_any(ANONYMOUS, ResourceType::Topic, Operation::Read);
             assert_eq!(is_allowed, decision == Decision::Allowed);
             decision
         };
         let narrow_allow = rule("10.0.0.1/32", Permission::Allow);
-        assert_eq!(decide(std::slice::from_ref(&narrow_allow), false), Decision::NoRule);
-        assert_eq!(decide(&[narrow_allow.clone(), rule("10.0.0.0/33", Permission::Deny)], true), Decision::Allowed);
+        assert_eq!(decide(&[narrow_allow.clone(), rule("10.0.0.0/33", Permission::Deny)]), Decision::Allowed);
         let all = [narrow_allow, rule("*", Permission::Allow), rule("10.0.0.0/8", Permission::Deny)];
-        assert_eq!([decide(&all, false), decide(&all, true)], [Decision::Denied; 2]);
+        assert_eq!(decide(&all), Decision::Denied);
     }
 
     #[test]

@@ -14,7 +14,7 @@ pub const AUTO_DEGRADE: &str = "auto.broker.degrade.enable";
 /// No ISR shrinks below this size for the sake of latency, whatever its minimum.
 pub const MIN_COPIES: usize = 2;
 
-/// A state of a running broker that affects which ISRs it or other brokers belong to. It exists from level 2.
+/// A state of a running broker that affects which ISRs it or other brokers belong to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BrokerCondition {
     /// The controller has degraded the broker. The broker's next registration ends this.

@@ -14,8 +14,8 @@ use super::image::MetadataImage;
 pub const CORELOG_VERSION: &str = "corelog.version";
 
 /// The feature that enables eligible leader replicas (KIP-966) at level 1. `min.insync.replicas` can then be set per
-/// cluster and per topic, but not per broker. Corelog always keeps an ELR, so the level cannot be lowered. A level 0
-/// that release 0.1.0 has stored only lifts the restrictions on `min.insync.replicas`.
+/// cluster and per topic, but not per broker. Corelog always keeps an ELR, so the level cannot be lowered. A stored
+/// level 0 only lifts the restrictions on `min.insync.replicas`.
 pub const ELIGIBLE_LEADER_REPLICAS_VERSION: &str = "eligible.leader.replicas.version";
 
 /// The feature that versions the quorum format. Level 1 allows the voters to change.
@@ -68,20 +68,27 @@ pub fn find(name: &str) -> Option<&'static Feature> {
 /// [`CORELOG_VERSION`] up to `max_version`, and `controller_endpoint`.
 pub fn local_node_info(max_version: Version, controller_endpoint: Option<Endpoint>) -> NodeInfo {
     let features = FEATURES.iter().map(|feature| (feature.name.to_owned(), feature.min..=feature.max));
-    let own = (CORELOG_VERSION.to_owned(), Version::OLDEST.level()..=max_version.level());
+    let own = (CORELOG_VERSION.to_owned(), Version::OLDEST_RUNNING.level()..=max_version.level());
     let features = features.chain([own]).collect();
     NodeInfo { features, controller_endpoint, ..NodeInfo::default() }
 }
 
-/// Returns the name and level of a finalized feature that this build does not support, if any.
+/// Returns the name and level of a finalized feature whose metadata this build cannot replay, if any.
 pub fn unsupported(image: &MetadataImage) -> Option<(&str, i16)> {
-    let own = local_node_info(Version::MAX, None);
+    let mut own = local_node_info(Version::MAX, None);
+    own.features.insert(CORELOG_VERSION.to_owned(), Version::OLDEST_STORED.level()..=Version::MAX.level());
     image.features.iter().map(|(name, level)| (name.as_str(), *level)).find(|(name, level)| !own.supports(name, *level))
 }
 
 /// Returns the cluster's finalized version, which limits the formats that any node may write.
 pub fn version(image: &MetadataImage) -> Version {
-    image.features.get(CORELOG_VERSION).map_or(Version::OLDEST, |level| Version::from_level(*level))
+    image.features.get(CORELOG_VERSION).map_or(Version::OLDEST_STORED, |level| Version::from_level(*level))
+}
+
+/// Returns true if this build may serve clients at the cluster's version. Otherwise a node only replays the metadata
+/// log, votes and reports its versions.
+pub fn can_serve(image: &MetadataImage) -> bool {
+    version(image) >= Version::OLDEST_RUNNING
 }
 
 /// Returns the newest version that node `id` last reported, or `None` if the node has reported nothing yet.
@@ -102,9 +109,14 @@ mod tests {
 
     #[test]
     fn unsupported_levels_are_detected() {
-        for (name, level, is_unsupported) in
-            [(SHARE_VERSION, 2, false), (SHARE_VERSION, 3, true), ("new", 0, false), ("new", 1, true)]
-        {
+        for (name, level, is_unsupported) in [
+            (CORELOG_VERSION, 1, false),
+            (CORELOG_VERSION, 99, true),
+            (SHARE_VERSION, 2, false),
+            (SHARE_VERSION, 3, true),
+            ("new", 0, false),
+            ("new", 1, true),
+        ] {
             let mut image = MetadataImage::default();
             image.features.insert(name.to_owned(), level);
             assert_eq!(unsupported(&image), is_unsupported.then_some((name, level)));

@@ -1,4 +1,4 @@
-//! Handovers: planned changes of a partition's leader, which exist from level 3.
+//! Handovers: planned changes of a partition's leader.
 //!
 //! The controller nominates a successor in [`PartitionState::successor`]. The leader then pauses its producers, and
 //! requests the election once the ISR has all their records. `engine/docs/replication.md` has the rules H1 to H9.
@@ -6,12 +6,11 @@
 use std::collections::BTreeMap;
 
 use engine_runtime::ids::PartitionId;
-use engine_runtime::version::Version;
 
+use super::Map;
 use super::degraded::BrokerCondition;
 use super::image::MetadataImage;
 use super::partitions::PartitionState;
-use super::{Map, features};
 
 /// An index of the partitions that have a successor, by the id of their leader.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -62,11 +61,6 @@ pub enum Demotion {
 }
 
 impl MetadataImage {
-    /// Returns true if planned changes of leader are handovers. Below level 3, the controller elects directly.
-    pub fn has_handovers(&self) -> bool {
-        features::version(self) >= Version::V3
-    }
-
     /// Returns true if a broker has announced that it is about to stop, and is not fenced yet.
     pub fn has_stopping_broker(&self) -> bool {
         self.conditions.iter().any(|(id, condition)| *condition == BrokerCondition::Stopping && !self.is_fenced(*id))

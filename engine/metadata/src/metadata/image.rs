@@ -566,10 +566,7 @@ impl MetadataImage {
                 self.tokens.insert_mut(id.clone(), (**token).clone())
             }
             MetadataRecord::DelegationToken { id, token: None } => drop(self.tokens.remove_mut(id)),
-            MetadataRecord::Feature { name, level } => {
-                self.features.insert(name.clone(), *level);
-                self.acls.ranges_allow = super::features::version(self) >= engine_runtime::version::Version::V2;
-            }
+            MetadataRecord::Feature { name, level } => drop(self.features.insert(name.clone(), *level)),
             MetadataRecord::ResourceConfig { kind, resource, name, value } => {
                 self.set_resource_config(*kind, resource, name, value.as_deref())?;
             }

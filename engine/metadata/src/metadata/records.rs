@@ -522,7 +522,7 @@ mod tests {
 
     #[test]
     fn records_match_the_golden_files() {
-        for version in golden::versions() {
+        for version in golden::stored_versions() {
             let samples = MetadataRecord::samples(0, version);
             let lines = Vec::from_iter(samples.iter().map(|it| (encoded(it).to_vec(), format!("{it:?}"))));
             golden::check_bytes("metadata-records", version, &lines);

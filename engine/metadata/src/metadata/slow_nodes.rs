@@ -5,11 +5,9 @@
 use std::collections::BTreeSet;
 
 use engine_runtime::stats::health::{NEGLIGIBLE_DELAY, SlowBroker, SlowCause};
-use engine_runtime::version::Version;
 
 use super::configs::broker_configs::Settings;
 use super::degraded::{AUTO_DEGRADE, BrokerCondition};
-use super::features;
 use super::image::MetadataImage;
 
 /// Whether a broker is degraded, and otherwise why it is only named.
@@ -19,8 +17,6 @@ pub enum Treatment {
     Degraded,
     /// An operator has degraded the broker.
     LeavesIsr,
-    /// The cluster is at level 1.
-    NeedsUpgrade,
     /// [`AUTO_DEGRADE`] is false.
     SwitchedOff,
     /// The broker with this id is degraded already.
@@ -41,7 +37,6 @@ impl Treatment {
         match self {
             Treatment::Degraded => format!("it is degraded, {effect}"),
             Treatment::LeavesIsr => format!("it is drained with --leave-isr, {effect}"),
-            Treatment::NeedsUpgrade => "it is not degraded, because that needs corelog.version 2".to_owned(),
             Treatment::SwitchedOff => format!("it is not degraded, because {AUTO_DEGRADE} is false"),
             Treatment::OtherDegraded(other) => format!("it is not degraded, because node {other} is degraded already"),
             Treatment::Pending => "it is not degraded yet".to_owned(),
@@ -71,7 +66,6 @@ impl SlowNode {
             let (treatment, recorded_cause) = match image.conditions.get(&id) {
                 Some(BrokerCondition::Slow(cause)) => (Treatment::Degraded, Some(*cause)),
                 Some(BrokerCondition::LeavesIsr) => (Treatment::LeavesIsr, None),
-                _ if features::version(image) < Version::V2 => (Treatment::NeedsUpgrade, None),
                 _ if !image.broker_values(settings).boolean(AUTO_DEGRADE) => (Treatment::SwitchedOff, None),
                 _ => (degraded().next().map_or(Treatment::Pending, Treatment::OtherDegraded), None),
             };
@@ -126,8 +120,6 @@ mod tests {
         };
         let mut image = MetadataImage::default();
         image.brokers.extend((1..=3).map(|id| (id, Arc::default())));
-        assert_eq!(treatments(&image), [(2, Treatment::NeedsUpgrade)]);
-        image.features.insert(features::CORELOG_VERSION.to_owned(), 2);
         image.conditions.insert(1, BrokerCondition::Stopping);
         assert_eq!(treatments(&image), [(2, Treatment::Pending)]);
         image.conditions.insert(3, BrokerCondition::Slow(SlowCause::Disk));

@@ -69,8 +69,6 @@ pub(super) struct Leader {
     pub no_handover_until: Option<Instant>,
     /// Since when only this leader's connections have kept the partition from committing.
     isolated_since: Option<Instant>,
-    /// True from level 3.
-    can_hand_over: bool,
     handover: Option<Handover>,
     /// True if a handover has requested its election in this partition epoch. Even after a withdrawal, the controller
     /// may accept that request, or may have accepted it already (handover H8).
@@ -239,7 +237,6 @@ impl Leader {
             storage_errors: None,
             no_handover_until: None,
             isolated_since: None,
-            can_hand_over: false,
             handover: None,
             has_requested_election: false,
             uses_receipts: false,
@@ -307,7 +304,6 @@ impl Leader {
         self.allows_unclean = allows_unclean_election && state.replicas.len() > 1;
         self.request.take_if(|_| is_newer);
         self.has_requested_election &= !is_newer;
-        self.can_hand_over = image.has_handovers();
         self.apply_nomination(now, metadata);
         self.guard.is_enabled = image.guards_clean_stops();
         self.guard.has_stale_elr = state.has_stale_elr;
@@ -678,9 +674,10 @@ impl Leader {
         };
         let newest = self.in_isr().filter(is_fit).min_by_key(|it| Reverse(it.received_end));
         let Some(successor) = newest.filter(|_| is_due && self.request.is_none()) else { return false };
-        match self.can_hand_over && !is_failing {
-            true => self.handover = Some(Handover::new(now, successor.peer.broker, HandoverKind::SlowDisk)),
-            false => self.propose_successors(now, &[successor.peer]),
+        if is_failing {
+            self.propose_successors(now, &[successor.peer]);
+        } else {
+            self.handover = Some(Handover::new(now, successor.peer.broker, HandoverKind::SlowDisk));
         }
         true
     }

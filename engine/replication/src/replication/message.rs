@@ -117,9 +117,7 @@ fields!(Append {
     bounds,
     age_ms,
     append_ages,
-    #[since(V2)]
     is_backlog,
-    #[since(V3)]
     wants_receipt
 });
 
@@ -145,7 +143,7 @@ pub enum AppendResponse {
     /// `(leader epoch, start, end)`: the follower has this offset range of the leader's log on stable storage.
     Durable(i32, i64, i64),
     /// `(leader epoch, start, end, received end)`: like `Durable`. The follower also has the records up to the received
-    /// end in memory, and has queued their write (relaxed E1). It exists from level 3.
+    /// end in memory, and has queued their write (relaxed E1).
     Receipt(i32, i64, i64, i64),
     /// The follower rejected an append because the batches do not continue its log. It describes that log, so that the
     /// leader can find where to resume. The values are:
@@ -166,7 +164,6 @@ variants!(AppendResponse {
     2 => Mismatch(round, start, end, epochs),
     3 => Rejected(round, reason),
     4 => Fenced(epoch),
-    #[since(V3)]
     5 => Receipt(epoch, start, end, received_end),
 });
 

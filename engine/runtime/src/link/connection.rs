@@ -75,7 +75,6 @@ variants!(Channel {
     3 => MetadataLog,
     4 => Admin,
     5 => Gateway,
-    #[since(V2)]
     6 => Probe,
 });
 
@@ -363,6 +362,6 @@ impl Outbox {
 mod tests {
     #[test]
     fn preamble_matches_the_golden_files() {
-        crate::link::samples::check_golden::<super::Preamble>("preamble");
+        crate::link::samples::check_golden::<super::Preamble>("preamble", crate::link::golden::link_versions());
     }
 }

@@ -1,7 +1,7 @@
 //! The binary encoding of inter-node messages and metadata records. Numbers are little-endian, and variable-length
 //! values have a 32-bit length prefix.
 //!
-//! An encoding depends on a [`Version`]. A field or variant that a later version added has a `#[since(V2)]` attribute in
+//! An encoding depends on a [`Version`]. A field or variant that a later version added has a `#[since(V4)]` attribute in
 //! the `fields!` or `variants!` macro. Older versions omit such a field and decode it as its default value. They cannot
 //! encode such a variant, so code may depend on a variant only once the cluster has finalized its version.
 //!

@@ -61,7 +61,7 @@ pub enum FrameError {
     /// The body is encoded in a version that this build does not support.
     #[error(
         "the peer uses inter-node protocol version {0}, but this Corelog release supports versions {oldest} to {latest}",
-        oldest = Version::OLDEST,
+        oldest = Version::OLDEST_RUNNING,
         latest = Version::MAX
     )]
     Version(u16),
@@ -139,7 +139,8 @@ impl Header {
             fields.expect("fixed-size header fields always decode");
         let body_bytes = length as usize;
         let is_supported = |known: &Version| u16::from(known.0) == version;
-        match Version::all().chain((length == 0).then_some(Version::V1)).find(is_supported) {
+        // A keep-alive has version 1. So can the preamble of a peer that is too old, which is owed this node's offer.
+        match Version::V1.through(Version::MAX).find(is_supported) {
             _ if !bytes.starts_with(&MAGIC) => Err(FrameError::BadMagic),
             _ if crc::of(checked) != crc.get_u32_le() => Err(FrameError::Corrupt),
             _ if signature != SIGNATURE => Err(FrameError::OtherFormat),

@@ -16,9 +16,14 @@ use super::json_samples;
 use crate::io::buffer::BLOCK;
 use crate::version::Version;
 
-/// Returns the versions that have golden files, oldest first.
-pub fn versions() -> impl Iterator<Item = Version> {
-    Version::all().filter(|version| *version <= Version::LATEST)
+/// Returns the versions for which a stored format has golden files and fixtures, oldest first.
+pub fn stored_versions() -> impl Iterator<Item = Version> {
+    Version::OLDEST_STORED.through(Version::LATEST)
+}
+
+/// Returns the versions for which an inter-node message has golden files, oldest first.
+pub fn link_versions() -> impl Iterator<Item = Version> {
+    Version::OLDEST_RUNNING.through(Version::LATEST)
 }
 
 /// Compares `samples`, which are encodings with their descriptions, with the golden file `name` of `version`.
@@ -91,7 +96,7 @@ impl JsonSamples {
     pub fn check(self, name: &str) {
         check(name, Version::LATEST, &self.text);
         let parse = |json: &str| serde_json::from_str::<Value>(json).expect("a sample is JSON");
-        for text in versions().filter_map(|version| std::fs::read_to_string(path(name, version)).ok()) {
+        for text in stored_versions().filter_map(|version| std::fs::read_to_string(path(name, version)).ok()) {
             let mut current = None;
             for line in text.lines() {
                 if let Some(description) = line.strip_prefix("# ") {

@@ -226,13 +226,12 @@ impl<M: PeerMessage> Peers<M> {
         Ok(found.iter().map(|(peer, resolved)| (peer.sender, own_address(resolved))).collect())
     }
 
-    /// Opens a connection for probes to node `id`. Both nodes must support version 2, which need not be finalized.
+    /// Opens a connection for probes to node `id`.
     ///
     /// # Errors
     /// If the node cannot be reached at `address`.
     pub async fn open_probe(&self, id: i32, address: &str) -> io::Result<ProbeConnection> {
-        let mut own = self.greeting();
-        own.offer.min = own.offer.min.max(Version::V2);
+        let own = self.greeting();
         let preamble = Preamble { to: id, channel: Channel::Probe };
         let (stream, peer) = connection::open(&self.io, &self.trust, address, own, preamble).await?;
         Ok(ProbeConnection { stream, own: own.sender, version: own.negotiate(&peer)? })

@@ -63,9 +63,9 @@ pub fn combine<T>(seed: u8, version: Version, build: impl Fn(&mut Picker) -> T) 
     }
 }
 
-/// Checks that the samples of `M` round-trip at every version, and that they match the golden file `name`.
-pub fn check_golden<M: Field + Debug>(name: &str) {
-    for version in golden::versions() {
+/// Checks that the samples of `M` round-trip at each of `versions`, and that they match the golden file `name`.
+pub fn check_golden<M: Field + Debug>(name: &str, versions: impl Iterator<Item = Version>) {
+    for version in versions {
         let mut lines = Vec::new();
         for sample in M::samples(0, version) {
             let mut encoder = Encoder::new(version);

@@ -6,6 +6,7 @@ use std::ops::Bound;
 use anyhow::{Context, Result, bail, ensure};
 use engine_client::error::check;
 use engine_control::controller::acls::check_host;
+use engine_control::controller::migration;
 use engine_control::controller::mirrors::{MirrorChange, Term};
 use engine_metadata::metadata::acls::{
     AclBinding, AclRule, Defect, Operation, PatternType, Permission, ResourcePattern, ResourceType,
@@ -27,7 +28,7 @@ use crate::mirror::memory::Charge;
 /// The code with which a filter matches every value.
 const ANY: i8 = 1;
 const ANY_USER: &str = "User:*";
-/// The principal of the denials that [`substitute_for`] returns. No client is expected to have it.
+/// The principal of a mirror's [substitutes](AclBinding::substitute). No client is expected to have it.
 const SUBSTITUTE_USER: &str = "User:corelog-mirror-substitute";
 const MAX_ACLS_PER_REQUEST: usize = 500;
 /// The most topics with the prefix of an ACL among which a copy is sought.
@@ -67,8 +68,11 @@ fn treatment(image: &MetadataImage, mirror: &str, acl: &AclBinding) -> Option<(W
     Some((denial, treatment))
 }
 
+/// Returns true if a mirror may add `acl`. After a migration has replaced a resource's ranges that had no effect, only
+/// an operator may put such a range into force.
 fn can_store(image: &MetadataImage, acl: &AclBinding) -> bool {
-    image.acls.contains(acl) || check_host(image, &acl.rule.host).is_ok()
+    let is_withheld = || acl.rule.is_range_grant() && image.acls.contains(&acl.substitute(migration::SUBSTITUTE_USER));
+    image.acls.contains(acl) || check_host(&acl.rule.host).is_ok() && !is_withheld()
 }
 
 /// Returns true if `resource` applies to a topic that `mirror` copies.
@@ -158,9 +162,11 @@ impl SourceAcls {
             Some(defect) if acl.rule.permission == Permission::Deny && defect != Defect::NotAnAddress => {
                 Some((acl, format!("{defect}; replace or delete it on the source")))
             }
-            None if !can_store(image, acl) => {
-                Some((acl, "an address range needs corelog.version 2; run `corelog cluster upgrade`".to_owned()))
-            }
+            None if !can_store(image, acl) => Some((
+                acl,
+                "an upgrade has withheld its address range; add it with `corelog acl set`, or delete it on the source"
+                    .to_owned(),
+            )),
             _ => None,
         });
         obstacles.min_by_key(|(acl, _)| acl.rule.permission)
@@ -178,7 +184,9 @@ impl SourceAcls {
             let is_lone_denial = neighbours.into_iter().flatten().all(|other| other.resource != acl.resource)
                 && treatment(image, mirror, acl).is_some_and(|(_, it)| it == Treatment::Hold);
             let is_withheld = !adds_allows && acl.rule.permission == Permission::Allow && !image.acls.contains(acl);
-            if (is_withheld || is_lone_denial || !can_store(image, acl)) && substitutes.insert(substitute_for(acl)) {
+            if (is_withheld || is_lone_denial || !can_store(image, acl))
+                && substitutes.insert(acl.substitute(SUBSTITUTE_USER))
+            {
                 let bytes = ACL_BYTES + acl.resource.name.len() + SUBSTITUTE_USER.len();
                 mirroring.memory.grow(&mut self.1, bytes, "ACLs")?;
             }
@@ -191,13 +199,6 @@ impl SourceAcls {
     pub(super) fn has_fence_for(&self, topic: &str) -> bool {
         self.0.iter().filter_map(WriteDenial::of).any(|denial| denial.covers(topic))
     }
-}
-
-/// Returns a denial that affects no client, but keeps the resource of `acl` from being without ACLs.
-fn substitute_for(acl: &AclBinding) -> AclBinding {
-    let principal = SUBSTITUTE_USER.to_owned();
-    let rule = AclRule { principal, host: "*".to_owned(), operation: Operation::All, permission: Permission::Deny };
-    AclBinding { resource: acl.resource.clone(), rule }
 }
 
 /// Checks that the source does not copy this cluster's ACLs. Each side would add again what the other has removed.
@@ -240,7 +241,7 @@ pub(super) async fn copy(
         for (acl, _) in image.mirrors.acls.iter().filter(|(_, owner)| **owner == runner.name) {
             if acl.rule.permission == Permission::Allow && !source.0.contains(acl) {
                 mirroring.memory.grow(&mut source.1, ACL_BYTES + acl.resource.name.len(), "ACLs")?;
-                guards.insert(substitute_for(acl));
+                guards.insert(acl.substitute(SUBSTITUTE_USER));
             }
         }
         guards.retain(|guard| !source.0.contains(guard) && !image.acls.contains(guard));

@@ -15,7 +15,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use engine_control::controller::remote::{RemoteChange, RemoteRestore, check_pointer};
-use engine_control::controller::schemas::can_reserve_ids;
 use engine_control::controller::topics::MAX_PARTITIONS_PER_REQUEST;
 use engine_control::controller::{ControllerRequest, NewTopic};
 use engine_metadata::metadata::acls::{Operation, ResourceType};
@@ -461,9 +460,8 @@ async fn restore_ids(admin: &RemoteAdmin, instance_id: &str, producer_id_gap: i6
     let next = MetadataRecord::ProducerIds { next: saved.next_producer_id.saturating_add(producer_id_gap) };
     let purge = |id: &String| Some(MetadataRecord::RemotePurge { topic_id: id.parse().ok()?, is_done: false });
     let purges = saved.purges.chunks(RECORDS_PER_REQUEST).map(|ids| ids.iter().filter_map(purge).collect());
-    let schema_ids_end = saved.schema_ids_end.filter(|_| can_reserve_ids(&admin.image()));
     let mut ids = vec![next];
-    ids.extend(schema_ids_end.map(|end| MetadataRecord::SchemaIds(SchemaIds::default().extended_to(end))));
+    ids.extend(saved.schema_ids_end.map(|end| MetadataRecord::SchemaIds(SchemaIds::default().extended_to(end))));
     for records in [ids].into_iter().chain(purges) {
         admin.submit(ControllerRequest::RestoreRemote(RemoteRestore::Records(encode_all(&records)))).await?;
     }

@@ -134,7 +134,7 @@ pub async fn elect_leaders(broker: &Rc<Broker>, context: &RequestContext) -> Res
     let is_preferred = kind == Ok(ElectionType::Preferred);
     let (count, requested) = (partitions.len(), kind.map(|kind| ControllerRequest::ElectLeaders { kind, partitions }));
     let mut results = Vec::from_iter(change_partitions(broker, context, count, requested).await?);
-    if is_preferred && image.has_handovers() {
+    if is_preferred {
         let yield_budget = YieldBudget::new(broker.io());
         let partitions = topics.iter().flat_map(|(name, indexes)| indexes.iter().map(move |index| (name, *index)));
         for ((topic, index), (code, _)) in partitions.zip(&mut results) {

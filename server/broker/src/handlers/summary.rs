@@ -8,11 +8,10 @@ use engine_metadata::metadata::configs::topic_configs::{DURABILITY, TopicConfig}
 use engine_metadata::metadata::degraded::BrokerCondition;
 use engine_metadata::metadata::elections::Contest;
 use engine_metadata::metadata::image::{MetadataImage, Topic};
+use engine_metadata::metadata::is_internal;
 use engine_metadata::metadata::partitions::PartitionState;
-use engine_metadata::metadata::{features, is_internal};
 use engine_runtime::io::YieldBudget;
 use engine_runtime::stats::groups::TopicLag;
-use engine_runtime::version::Version;
 use serde::Serialize;
 use wire::protocol::ApiError;
 use wire::protocol::messages::corelog_summary::{CorelogSummaryRequest, CorelogSummaryResponse};
@@ -334,7 +333,7 @@ impl Summarizer<'_> {
                 is_relaxed,
                 is_overridden: is_set && !is_relaxed,
                 allows_receipts: topic.allows_receipts,
-                needs_upgrade: features::version(&image) < Version::V3,
+                needs_upgrade: false,
                 is_relaxed_by_default: effective::is_relaxed_by_default(name, &others, &values),
             };
             found.insert(name.as_str(), durability);

@@ -59,14 +59,13 @@ pub enum SummaryRequest {
         /// In milliseconds since the Unix epoch.
         after_ms: i64,
     },
-    /// [`NodeConditions`]. Needs Describe on the cluster. Release 0.1.0 rejects this request.
+    /// [`NodeConditions`]. Needs Describe on the cluster.
     Conditions,
-    /// [`Durability`] by name, for those of the named topics on which the client has DescribeConfigs. Releases up to
-    /// 0.2.0 reject this request.
+    /// [`Durability`] by name, for those of the named topics on which the client has DescribeConfigs.
     Durability(Vec<String>),
-    /// The [`Marks`] of each of these partitions, in their order. Releases up to 0.2.0 reject this request.
+    /// The [`Marks`] of each of these partitions, in their order.
     Marks(Vec<(String, i32)>),
-    /// The indexes of the partitions whose remote tier is frozen, by topic. Releases up to 0.3.0 reject this request.
+    /// The indexes of the partitions whose remote tier is frozen, by topic. A broker may not know this request.
     Frozen,
 }
 
@@ -82,7 +81,7 @@ pub struct Durability {
     /// True if `durability=relaxed` has ever been set at level 3. Otherwise `acks=all` with followers waits for the
     /// flush even on a relaxed topic.
     pub allows_receipts: bool,
-    /// True if the cluster is below level 3.
+    /// Always false.
     pub needs_upgrade: bool,
     /// True if `default.topic.durability` would make the topic relaxed if it were created now.
     pub is_relaxed_by_default: bool,
@@ -103,7 +102,7 @@ pub struct Marks {
     pub allows_receipts: bool,
     /// The offset at which the log of each marked replica ended after its restart, by broker id.
     pub offsets: BTreeMap<i32, i64>,
-    /// `None` in the responses of releases up to 0.3.0.
+    /// `None` if the broker does not report it.
     pub election: Option<Election>,
 }
 
@@ -239,7 +238,7 @@ pub struct Slowness {
     pub is_degraded: bool,
     /// True if an operator has degraded the broker with `corelog node drain --leave-isr`.
     pub is_manual: bool,
-    /// True if no broker can be degraded before `corelog cluster upgrade`.
+    /// Always false.
     pub needs_upgrade: bool,
     /// Sentences on the evidence, and on why the broker is or is not degraded.
     pub details: Vec<String>,
@@ -255,7 +254,7 @@ impl From<&SlowNode> for Slowness {
             cause: node.cause.map(|cause| cause.name().to_owned()),
             is_degraded: node.treatment.is_degraded(),
             is_manual: node.treatment == Treatment::LeavesIsr,
-            needs_upgrade: node.treatment == Treatment::NeedsUpgrade,
+            needs_upgrade: false,
             details: node.evidence().into_iter().chain([node.treatment.clause()]).map(sentence).collect(),
             recovers_in_ms: node.verdict.as_ref().map(|it| it.recovers_in.as_millis() as u64),
         }
@@ -370,10 +369,10 @@ pub struct NodeUsage {
     pub dirs: Vec<DirUsage>,
     /// The shards in order, then the metadata core. Empty in a list of nodes.
     pub cores: Vec<CoreUsage>,
-    /// The value in effect for each flag that affects performance, such as `--memory`. Empty up to release 0.2.0.
+    /// The value in effect for each flag that affects performance, such as `--memory`.
     #[serde(default)]
     pub flags: BTreeMap<String, String>,
-    /// Null up to release 0.2.0, or if the kernel does not report it.
+    /// Null if the kernel does not report it.
     #[serde(default)]
     pub memory: Option<MemoryUsage>,
 }
@@ -515,7 +514,7 @@ pub struct LaggingGroup {
     /// The age of the oldest unconsumed record.
     pub age_ms: u64,
     /// The partitions that `lag` and `age_ms` omit, because their lag could not be measured. A group with any is listed
-    /// first. Always 0 up to release 0.2.0.
+    /// first.
     #[serde(default)]
     pub unknown_partitions: u64,
 }

@@ -47,17 +47,16 @@ impl Parsers for RealParsers {
 
 struct Registry {
     node: Node,
-    version: Version,
     warnings: RefCell<Vec<(String, i32)>>,
 }
 
 impl Registry {
-    fn new(version: Version) -> Registry {
-        Registry { node: Node::new(), version, warnings: RefCell::default() }
+    fn new() -> Registry {
+        Registry { node: Node::new(), warnings: RefCell::default() }
     }
 
     fn send(&self, request: &str, body: Value) -> Result<Value, u32> {
-        let session = Session::new(&self.node, &RealParsers, "", 1 << 30).at_version(self.version);
+        let session = Session::new(&self.node, &RealParsers, "", 1 << 30);
         let reply = self.node.send_in(&session, request, body);
         self.warnings.borrow_mut().extend(session.take_ambiguous_match());
         reply
@@ -77,6 +76,11 @@ impl Registry {
     fn store(&self, subject: &str, id: i32, mut body: Value) {
         body["id"] = id.into();
         self.node.write(str::from_utf8(&Key::Version(subject.into(), 1).to_bytes()).expect("JSON"), Some(body));
+    }
+
+    /// Writes `file` as the schema 1 of `subject` without the mark of its numbering, as level 1 has stored it.
+    fn store_unmarked(&self, subject: &str, file: &[Part], with_entry_blocks: bool) {
+        self.store(subject, 1, protobuf(&format!("syntax = 'proto3'; {}", print(file, "M", with_entry_blocks))));
     }
 
     fn submit(&self, path: &str, client: Client, file: &[Part]) -> Result<i64, u32> {
@@ -221,7 +225,7 @@ proptest! {
         clients in Just(CLIENTS.to_vec()).prop_shuffle(),
         normalize in any::<bool>(),
     ) {
-        let registry = Registry::new(Version::V2);
+        let registry = Registry::new();
         let config = json!({ "compatibility": "FULL_TRANSITIVE", "normalize": normalize });
         registry.send("PUT /config", config).expect("a valid config");
         for client in clients {
@@ -238,7 +242,7 @@ fn order(count: usize) -> [Part; 1] {
 #[test]
 fn spellings_have_different_ids_only_if_their_indexes_differ() {
     let ids = |file: &[Part]| {
-        let registry = Registry::new(Version::V2);
+        let registry = Registry::new();
         CLIENTS.map(|client| assert_read_as_written(&registry, client, file))
     };
     assert_eq!(ids(&order(2)), [1, 2, 2, 1, 2, 1]);
@@ -247,10 +251,9 @@ fn spellings_have_different_ids_only_if_their_indexes_differ() {
 
 #[test]
 fn an_id_from_before_the_mark_keeps_its_meaning_and_its_producers() {
-    let mut registry = Registry::new(Version::V1);
+    let registry = Registry::new();
     let ids = |registry: &Registry, path| CLIENTS.map(|client| registry.submit(path, client, &order(2)));
-    assert_eq!(ids(&registry, "s/versions"), [Ok(1); 6]);
-    registry.version = Version::V2;
+    registry.store_unmarked("s", &order(2), false);
     assert_eq!(ids(&registry, "s"), [Ok(1); 6]);
     registry.send("PUT /mode", json!({ "mode": "READONLY" })).unwrap();
     assert_eq!(ids(&registry, "s/versions"), [Ok(1); 6]);
@@ -264,40 +267,37 @@ fn an_id_from_before_the_mark_keeps_its_meaning_and_its_producers() {
 
 #[test]
 fn an_old_producer_does_not_make_its_schema_the_latest_version() {
-    let mut registry = Registry::new(Version::V1);
+    let registry = Registry::new();
     registry.send("PUT /config", json!({ "compatibility": "NONE" })).unwrap();
-    registry.submit("s/versions", CLIENTS[0], &order(1)).unwrap();
-    registry.version = Version::V2;
+    registry.store_unmarked("s", &order(1), false);
     assert_eq!(registry.submit("s/versions", CLIENTS[0], &order(2)), Ok(2));
     assert_eq!(registry.submit("s/versions", CLIENTS[1], &order(1)), Ok(1));
 }
 
 #[test]
 fn an_old_text_with_entry_blocks_keeps_the_producers_that_count_them() {
-    let mut registry = Registry::new(Version::V1);
-    registry.submit("s/versions", CLIENTS[1], &order(2)).unwrap();
-    registry.version = Version::V2;
+    let registry = Registry::new();
+    registry.store_unmarked("s", &order(2), true);
     assert_eq!([3, 2, 1].map(|at| assert_read_as_written(&registry, CLIENTS[at], &order(2))), [2, 1, 1]);
 }
 
 #[test]
 fn a_schema_is_found_after_its_import_was_renumbered() {
-    let mut registry = Registry::new(Version::V1);
+    let registry = Registry::new();
     let importing = |version: i32| {
         let mut body = protobuf("import 'm'; message A { optional M0 m = 1; }");
         body["references"] = json!([{ "name": "m", "subject": "m", "version": version }]);
         body
     };
-    registry.submit("m/versions", CLIENTS[2], &order(1)).unwrap();
+    registry.store_unmarked("m", &order(1), false);
     assert_eq!(registry.post("s/versions", importing(1)), Ok(2));
-    registry.version = Version::V2;
     assert_eq!([1, 2].map(|count| registry.submit("m/versions", CLIENTS[2], &order(count))), [Ok(3), Ok(4)]);
     assert_eq!([2, 3].map(|version| registry.post("s", importing(version))), [Ok(2), Err(40403)]);
 }
 
 #[test]
-fn syntax_that_release_0_1_0_cannot_parse_waits_for_level_2() {
-    let mut registry = Registry::new(Version::V1);
+fn syntax_that_the_libraries_refuse_can_be_registered() {
+    let registry = Registry::new();
     let stored = protobuf("option (unknown) = 1; message Stored {}");
     registry.store("stored", 1, stored.clone());
     assert_eq!(registry.post("stored/versions", stored), Ok(1));
@@ -317,17 +317,14 @@ fn syntax_that_release_0_1_0_cannot_parse_waits_for_level_2() {
     assert!(registry.post("json/versions", pattern(r"[\w-.]")).is_ok());
     let with_option = protobuf("message A { optional int32 a = 1 [(confluent.field_meta).doc = 'd']; }");
     assert!(registry.post("protobuf/versions", with_option).is_ok());
-    for (version, error) in [(Version::V1, Some(42201)), (Version::V2, None)] {
-        registry.version = version;
-        for (number, body) in bodies.iter().enumerate() {
-            assert_eq!(registry.post(&format!("s{number}/versions"), body.clone()).err(), error, "{body}");
-        }
+    for (number, body) in bodies.iter().enumerate() {
+        assert_eq!(registry.post(&format!("s{number}/versions"), body.clone()).err(), None, "{body}");
     }
 }
 
 #[test]
 fn a_marked_text_matches_the_golden_file() {
-    let registry = Registry::new(Version::V2);
+    let registry = Registry::new();
     registry.submit("s/versions", CLIENTS[0], &order(1)).unwrap();
     engine_runtime::link::golden::Samples::default()
         .text("a Protobuf text with the mark of its numbering", &registry.text(1, ""))
@@ -336,7 +333,7 @@ fn a_marked_text_matches_the_golden_file() {
 
 #[test]
 fn an_avro_schema_with_references_is_found_and_served_in_its_inlined_form() {
-    let registry = Registry::new(Version::V2);
+    let registry = Registry::new();
     let part = json!({ "type": "record", "name": "Part", "namespace": "shop", "fields": [] });
     registry.post("part/versions", json!({ "schema": part.to_string() })).unwrap();
     let mut referring = avro("R", json!([{ "name": "p", "type": "shop.Part" }]));
@@ -350,7 +347,7 @@ fn an_avro_schema_with_references_is_found_and_served_in_its_inlined_form() {
 
 #[test]
 fn a_new_version_may_have_only_the_flaws_of_the_latest_one() {
-    let registry = Registry::new(Version::V2);
+    let registry = Registry::new();
     let with_default =
         |name, default: Value| avro(name, json!([{ "name": "b", "type": "string", "default": default }]));
     assert_eq!(registry.post("new/versions", with_default("R", Value::Null)), Err(42201));
@@ -363,7 +360,7 @@ fn a_new_version_may_have_only_the_flaws_of_the_latest_one() {
 
 #[test]
 fn a_json_schema_that_was_stored_with_sorted_keys_is_found() {
-    let registry = Registry::new(Version::V2);
+    let registry = Registry::new();
     let body = |text: &str| json!({ "schemaType": "JSON", "schema": text });
     registry.store("sorted", 1, body(r#"{"properties":{"a":{},"b":{}},"title":"\u00e9","type":"object"}"#));
     registry.store("other", 2, body(r#"{"title":"é","properties":{"a":{},"b":{}},"type":"object"}"#));
@@ -374,7 +371,7 @@ fn a_json_schema_that_was_stored_with_sorted_keys_is_found() {
 
 #[test]
 fn moved_schemas_are_usable_or_listed() {
-    let registry = Registry::new(Version::V2);
+    let registry = Registry::new();
     let moved = |more: &str| {
         protobuf(&format!("syntax = 'proto3'; message A {{ int32 id = 1 [(pii) = true]; int32 _id = 2; {more} }}"))
     };

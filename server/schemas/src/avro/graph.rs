@@ -19,8 +19,6 @@ pub(super) struct Graph {
     pub(super) root: NodeId,
     /// The nodes with lower ids come from references.
     pub(super) first_own: NodeId,
-    /// True if a document uses a type before its definition.
-    pub(super) has_forward_reference: bool,
 }
 
 impl Index<NodeId> for Graph {

@@ -115,7 +115,6 @@ impl Parser<'_> {
         if let Some(id) = names.iter().find_map(|name| self.graph.names.get(*name)) {
             return Ok(*id);
         }
-        self.graph.has_forward_reference = true;
         match names.iter().find_map(|name| Some((name, *self.definitions.get(*name)?))) {
             Some((name, json)) => self.node(json, split_name(name).0, depth),
             None => Err(format!("the type {full:.200} is unknown; define it, or add a reference to it")),

@@ -40,7 +40,6 @@ impl Parsed {
             fingerprints: Fingerprints { forms, ..Fingerprints::default() },
             marked_texts: None,
             flaws: schema.flaws(),
-            level_2_syntax: schema.level_2_syntax().map(str::to_owned),
         });
         if let Parsed::Protobuf(schema) = self {
             analysis.fingerprints.unnumbered = schema.unnumbered_identity().map(|identity| sha256(&identity));

@@ -49,15 +49,13 @@ fn library_spelling(pattern: &str) -> String {
 #[derive(Debug)]
 pub(super) struct Pattern {
     validator: Validator,
-    /// True if the text is valid only in Java's dialect.
-    pub(super) is_from_java: bool,
 }
 
 impl Pattern {
     /// Returns `None` if `text` is not a supported regular expression.
     pub(super) fn new(text: &str) -> Option<Self> {
-        let (validator, spelling) = compile_pattern(text)?;
-        Some(Self { validator, is_from_java: spelling != escape_hyphens(text) })
+        let (validator, _) = compile_pattern(text)?;
+        Some(Self { validator })
     }
 
     /// Whether a part of `text` matches. `None` if the match was given up after too much backtracking.

@@ -134,15 +134,6 @@ fn has_similar_fields(file: &FileDescriptorProto) -> bool {
     any_message(&file.message_type, &|it| !unique_names(&it.field, file.syntax() == "proto3").is_empty())
 }
 
-/// Describes a kind of name in `file` that the libraries refuse.
-pub(super) fn refused_names(file: &FileDescriptorProto) -> Option<&'static str> {
-    let needs_escape = |part: &str| part.contains('-') || part.starts_with(|it: char| it.is_ascii_digit());
-    if file.package().split('.').any(needs_escape) {
-        return Some("a package with a hyphen or a leading digit");
-    }
-    has_similar_fields(file).then_some("fields with similar names")
-}
-
 /// Gives fields with similar names a suffix. `encoded` is `file` with its custom options.
 pub(super) fn separate_fields(file: &FileDescriptorProto, encoded: Vec<u8>) -> Vec<u8> {
     let is_proto3 = file.syntax() == "proto3";

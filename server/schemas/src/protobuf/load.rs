@@ -67,20 +67,12 @@ pub(super) struct Loader<'a> {
     exports: BTreeMap<String, BTreeSet<String>>,
     /// The files whose imports are being loaded, outermost first.
     chain: Vec<String>,
-    /// A construct in the loaded files that the libraries refuse.
-    pub(super) level_2_syntax: Option<&'static str>,
 }
 
 impl<'a> Loader<'a> {
     /// If two references have the same name, the later one counts.
     pub(super) fn new(references: &'a [Referenced]) -> Self {
-        Self {
-            references,
-            pool: DescriptorPool::new(),
-            exports: BTreeMap::new(),
-            chain: Vec::new(),
-            level_2_syntax: None,
-        }
+        Self { references, pool: DescriptorPool::new(), exports: BTreeMap::new(), chain: Vec::new() }
     }
 
     /// Compiles the schema's own file. Returns it with its declared imports.
@@ -93,13 +85,12 @@ impl<'a> Loader<'a> {
         let imports = self.load_imports(SCHEMA_FILE, &parsed.proto)?;
         let encoded = self.flatten_imports(SCHEMA_FILE, parsed, &imports);
         let mut pool = self.pool.clone();
-        self.level_2_syntax = add_file(&mut pool, SCHEMA_FILE, encoded, &imports)?.or(self.level_2_syntax);
+        add_file(&mut pool, SCHEMA_FILE, encoded, &imports)?;
         let file = pool.get_file_by_name(SCHEMA_FILE).expect("the file was just added");
         Ok((file, imports))
     }
 
     fn load_imports(&mut self, name: &str, proto: &FileDescriptorProto) -> Result<Vec<Import>, Error> {
-        self.level_2_syntax = self.level_2_syntax.or_else(|| lenient::refused_names(proto));
         self.chain.push(name.to_owned());
         let mut imports = declared_imports(proto);
         // Confluent's registry looks for a type in all references, whatever their names. A file's own precede it.
@@ -111,7 +102,6 @@ impl<'a> Loader<'a> {
                 let substitutes = BTreeSet::from_iter(unnamed.by_ref().cloned());
                 substitutes.iter().try_for_each(|it| self.load_import(it).map(drop))?;
                 import.substitutes = Some(Vec::from_iter(substitutes));
-                self.level_2_syntax = Some("an import without a reference of that name");
             }
         }
         self.chain.pop();
@@ -132,7 +122,7 @@ impl<'a> Loader<'a> {
         let Some(parsed) = self.open(name)? else { return Ok(false) };
         let imports = self.load_imports(name, &parsed.proto)?;
         let encoded = self.flatten_imports(name, parsed, &imports);
-        self.level_2_syntax = add_file(&mut self.pool, name, encoded, &imports)?.or(self.level_2_syntax);
+        add_file(&mut self.pool, name, encoded, &imports)?;
         let exports = self.visible_files(imports.iter().filter(|it| it.kind == ImportKind::Public));
         self.exports.insert(name.to_owned(), exports);
         Ok(true)
@@ -174,17 +164,8 @@ impl<'a> Loader<'a> {
     }
 }
 
-/// Returns the syntax of level 2 that the file has needed, if any.
-fn add_file(
-    pool: &mut DescriptorPool,
-    name: &str,
-    encoded: Vec<u8>,
-    imports: &[Import],
-) -> Result<Option<&'static str>, Error> {
-    let error = match link(pool, encoded) {
-        Ok(has_set_aside) => return Ok(has_set_aside.then_some("an option that does not resolve")),
-        Err(error) => error,
-    };
+fn add_file(pool: &mut DescriptorPool, name: &str, encoded: Vec<u8>, imports: &[Import]) -> Result<(), Error> {
+    let Err(error) = link(pool, encoded) else { return Ok(()) };
     let position = error.line().zip(error.column()).map(|(line, column)| format!(":{}:{}", line + 1, column + 1));
     let missing = imports.iter().find(|it| it.substitutes.is_some());
     let remedy =
@@ -192,11 +173,10 @@ fn add_file(
     Err(Error(format!("{name}{}: {error}{}", position.unwrap_or_default(), remedy.unwrap_or_default())))
 }
 
-/// Adds a file to `pool`, and sets the options aside that do not resolve. Returns true if there were any.
-fn link(pool: &mut DescriptorPool, mut encoded: Vec<u8>) -> Result<bool, DescriptorError> {
+/// Adds a file to `pool`, and sets the options aside that do not resolve.
+fn link(pool: &mut DescriptorPool, mut encoded: Vec<u8>) -> Result<(), DescriptorError> {
     // A failed attempt leaves its extensions in the pool, so the next one starts from a new pool.
     let mut clean = DescriptorPool::new();
-    let mut has_set_aside = false;
     while let Err(error) = pool.decode_file_descriptor_proto(encoded.as_slice()) {
         encoded = error.path().and_then(|path| lenient::set_option_aside(&encoded, path)).ok_or(error)?;
         let copied = clean.files().len();
@@ -204,9 +184,8 @@ fn link(pool: &mut DescriptorPool, mut encoded: Vec<u8>) -> Result<bool, Descrip
             .skip(copied)
             .try_for_each(|it| clean.decode_file_descriptor_proto(it.encode_to_vec().as_slice()))?;
         pool.clone_from(&clean);
-        has_set_aside = true;
     }
-    Ok(has_set_aside)
+    Ok(())
 }
 
 /// Encodes `file` without source positions, and with the imports under the names that a client loads.

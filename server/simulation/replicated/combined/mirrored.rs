@@ -338,7 +338,7 @@ async fn operate(workload: Rc<Workload>, mut router: Router) {
         4 | 5 => set_paused(&workload, router, false).await,
         6 if workload.has(Feature::Relaxed) => {
             let topic = *router.rng.pick(&TOPICS);
-            operator::switch_durability(&workload, router, topic).await
+            operator::switch_durability(router, topic).await
         }
         _ => {
             let topics = Vec::from_iter(stopped_topics(&workload)?);

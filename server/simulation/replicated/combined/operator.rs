@@ -96,7 +96,7 @@ async fn act(workload: &Workload, router: &mut Router, feature: Feature) -> Resu
         Feature::ConfigChanges => change_config(workload, router, &target.topic).await?,
         Feature::Reassignment => reassign_randomly(workload, router).await?,
         // This feature has occurred only when a record is acknowledged early.
-        Feature::Relaxed => return switch_durability(workload, router, &target.topic).await,
+        Feature::Relaxed => return switch_durability(router, &target.topic).await,
         // These features have occurred only when their operations finish.
         Feature::Drain => return start(router, Goal::Drain { node }).await,
         Feature::Decommission => {
@@ -253,17 +253,12 @@ async fn change_config(workload: &Workload, router: &mut Router, topic: &str) ->
 }
 
 /// Makes `topic` relaxed, or less often flushed.
-pub(super) async fn switch_durability(
-    workload: &Workload,
-    router: &mut Router,
-    topic: &str,
-) -> Result<(), ConnectionLost> {
+pub(super) async fn switch_durability(router: &mut Router, topic: &str) -> Result<(), ConnectionLost> {
     let (name, relaxed) = RELAXED;
     let value = *router.rng.pick(&[relaxed, relaxed, "flushed"]);
     tracing::info!(topic, name, value, "operator changes a config");
     let broker = router.random_broker();
-    let request = set_config(router, broker, (TOPIC_RESOURCE, topic.to_owned()), name, value);
-    if value == relaxed { workload.relaxed.make_relaxed(topic, request).await } else { request.await }
+    set_config(router, broker, (TOPIC_RESOURCE, topic.to_owned()), name, value).await
 }
 
 /// Deletes the partition's records below `offset`.

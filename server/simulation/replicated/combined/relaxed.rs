@@ -16,13 +16,10 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::features::version;
 use engine_runtime::io::sim::NodeId;
 use engine_runtime::io::{Class, Instant};
-use engine_runtime::version::Version;
 use engine_storage::shard::message::PartitionId;
 use engine_storage::shard::partition::probe::ReplicaProbe;
-use wire::protocol::Uuid;
 
 pub(super) use self::excuse::Origin;
 use self::excuse::{Acknowledgement, Crash, Evidence, Metadata, ReplicaEnd, WINDOW};
@@ -30,7 +27,6 @@ use super::features::Feature;
 use super::history::{History, RecordId};
 use super::topics::RELAXED;
 use crate::cluster::Cluster;
-use crate::connection::ConnectionLost;
 
 const EXCUSED_LOSS: &str = "seeds with an excused loss";
 const REPLICATED_LOSS: &str = "seeds with an excused loss on several replicas";
@@ -77,12 +73,6 @@ struct State {
     samples: Vec<Sample>,
     /// The offsets of the images that the checker has seen.
     images: BTreeSet<i64>,
-    /// True once an image has had level 3.
-    has_level_3: bool,
-    /// The topics that existed before level 3.
-    old_topics: BTreeSet<Uuid>,
-    /// By topic name, the number of requests to make the topic relaxed that may have taken effect at level 3.
-    requests: BTreeMap<String, u64>,
 }
 
 /// One transmission of a batch.
@@ -179,8 +169,6 @@ impl RelaxedChecker {
         }
         let replaced = cluster.brokers().iter().filter_map(|it| Some((it.node_id, it.disk_replaced_at.get()?)));
         evidence.replaced_disks = replaced.collect();
-        evidence.is_relaxed_at_level_3 = !state.old_topics.contains(&id.topic_id)
-            || state.requests.get(history.topic_name(id)).is_some_and(|count| *count > 0);
         let name = history.name(id);
         tracing::info!(name, broker, epoch, first_offset, ?lost, "a leader is missing acknowledged records");
         if let Err(violation) = evidence.excuse(&lost, broker, epoch) {
@@ -211,23 +199,6 @@ impl RelaxedChecker {
                 partition.evidence.crashes.push(Crash { broker, time: cluster.world.now(), unflushed });
             }
         }
-    }
-
-    /// Awaits a `request` that makes `topic` relaxed. A request that has succeeded before level 3 allows no loss on a
-    /// partition with followers. Any other request may take effect at any later time.
-    pub(super) async fn make_relaxed(
-        &self,
-        topic: &str,
-        request: impl Future<Output = Result<(), ConnectionLost>>,
-    ) -> Result<(), ConnectionLost> {
-        *self.state.borrow_mut().requests.entry(topic.to_owned()).or_default() += 1;
-        request.await?;
-        self.observe();
-        let state = &mut *self.state.borrow_mut();
-        if !state.has_level_3 {
-            *state.requests.entry(topic.to_owned()).or_default() -= 1;
-        }
-        Ok(())
     }
 
     fn now(&self) -> Instant {
@@ -306,10 +277,7 @@ impl State {
         if !self.images.insert(image.offset) {
             return;
         }
-        let is_level_3 = version(image) >= Version::V3;
-        self.has_level_3 |= is_level_3;
         for topic in image.topics.values().filter(|topic| !topic.name.starts_with("__")) {
-            self.old_topics.extend((!is_level_3).then_some(topic.id));
             for (partition, state) in (0..).zip(topic.partitions.iter()) {
                 let pointer = image.remote.pointer(topic.id, partition);
                 let metadata = Metadata {
@@ -320,7 +288,6 @@ impl State {
                     marked: state.marks.iter().map(|(broker, _)| *broker).collect(),
                     min_isr: state.effective_min_isr(image.min_insync_replicas(topic)),
                     is_relaxed: topic.configs.get(RELAXED.0).is_some_and(|value| value == RELAXED.1),
-                    is_level_3,
                     uploaded_end: if pointer.has_records() { pointer.end } else { 0 },
                 };
                 let partition = self.partitions.entry(PartitionId { topic_id: topic.id, partition }).or_default();

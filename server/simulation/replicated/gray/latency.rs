@@ -134,7 +134,7 @@ impl Case {
                 let is_excused = matches!(self.fault, Loss(_)) && seen.fenced.contains_key(&rig.sick);
                 expectations.push((has_all_copies || is_excused, "a copy was given up"));
             }
-            Policy::SettingOff | Policy::LevelOne => {
+            Policy::SettingOff => {
                 expectations.push((seen.degraded.is_empty(), "a node was degraded"));
                 // The rules for progress always apply. The other cases show that the measurement notices a fault.
                 expectations.push(match self.fault {
@@ -201,7 +201,7 @@ fn a_sick_node_is_named_and_delays_no_producer() {
 #[test]
 #[ignore = "long"]
 fn a_sick_node_is_only_named_if_it_may_not_leave() {
-    let policies = [Policy::TwoReplicas, Policy::MinimumOfThree, Policy::SettingOff, Policy::LevelOne];
+    let policies = [Policy::TwoReplicas, Policy::MinimumOfThree, Policy::SettingOff];
     let case = Case::new(3, Role::Leader, DiskStalls(2_000, 4_000));
     check_cases("policy", policies.map(|policy| case.with_policy(policy)), check_latency);
 }
@@ -253,7 +253,7 @@ fn manual_other_faults_of_a_node_that_may_not_leave() {
         cases.push(Case::new(6, Role::Leader, Loss(15)).with_policy(policy));
     }
     for role in [Role::Leader, Role::Controller] {
-        cases.push(Case::new(3, role, WrongMtu).with_policy(Policy::LevelOne).with_partitions(200));
+        cases.push(Case::new(3, role, WrongMtu).with_policy(Policy::SettingOff).with_partitions(200));
     }
     check_cases("policy", cases, check_latency);
 }

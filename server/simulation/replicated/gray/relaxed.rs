@@ -4,10 +4,10 @@ mod speed;
 
 use std::time::Duration;
 
-use engine_metadata::metadata::features::CORELOG_VERSION;
+use engine_control::controller::remote::RemoteRestore;
+use engine_control::controller::{ControllerReply, ControllerRequest, NewTopic};
 use engine_metadata::metadata::partitions::{NO_EPOCH, NO_LEADER};
 use engine_runtime::io::sim::CrashKind;
-use engine_runtime::version::Version;
 use testkit::{CapturedLog, CreateTopics, Fetch, Produce, TestRng};
 use wire::protocol::messages::create_topics::CreateTopicsResponse;
 use wire::protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
@@ -16,8 +16,7 @@ use wire::protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRe
 use wire::protocol::messages::offset_for_leader_epoch::{
     OffsetForLeaderEpochRequest, OffsetForLeaderPartition, OffsetForLeaderTopic,
 };
-use wire::protocol::messages::update_features::{FeatureUpdateKey, UpdateFeaturesRequest};
-use wire::protocol::{ErrorCode, Request};
+use wire::protocol::{ErrorCode, Request, Uuid};
 use wire::record::BatchBuilder;
 
 use super::producer::Traffic;
@@ -43,6 +42,21 @@ fn start_idle(policy: Policy) -> Rig {
 fn start(policy: Policy, replicas: &[i32], configs: &[(&str, &str)]) -> Rig {
     let mut rig = start_idle(policy);
     rig.create(CreateTopics::assigned(TOPIC, [replicas]).configs(&[RELAXED]).configs(configs));
+    assert_eq!(rig.write(-1, 10), Ok(0));
+    rig.run_for(ms(200));
+    rig
+}
+
+/// Like [`start`], but the topic does not allow receipts. A restored topic is like one from below level 3 in that.
+fn start_partly_relaxed() -> Rig {
+    let mut rig = start_idle(Policy::SettingOff);
+    let configs = vec![(RELAXED.0.to_owned(), Some(RELAXED.1.to_owned()))];
+    let topic =
+        NewTopic { name: TOPIC.to_owned(), partitions: 1, replication_factor: 3, configs, ..NewTopic::default() };
+    let step = RemoteRestore::Topic { id: Uuid([7; 16]), topic, pointers: Default::default() };
+    let reply = rig.broker(1).on_core(async |core| core.controller(ControllerRequest::RestoreRemote(step)).await);
+    assert_eq!(reply, Some(ControllerReply::Done(Ok(()))));
+    rig.run_for(ms(500));
     assert_eq!(rig.write(-1, 10), Ok(0));
     rig.run_for(ms(200));
     rig
@@ -267,15 +281,15 @@ fn the_last_member_of_an_isr_waits_for_its_flush() {
     stop_the_only_follower();
 }
 
-pub(crate) fn relax_a_topic_below_level_3() {
-    let rig = start(Policy::LevelOne, &[1, 2, 3], &[]);
+pub(crate) fn relax_a_topic_without_receipts() {
+    let rig = start_partly_relaxed();
     rig.slow_down_all_flushes();
     assert!(!rig.is_acknowledged_early(), "receipts were used without marks");
 }
 
 #[test]
-fn followers_must_flush_below_level_3() {
-    relax_a_topic_below_level_3();
+fn followers_must_flush_unless_the_topic_allows_receipts() {
+    relax_a_topic_without_receipts();
 }
 
 #[test]
@@ -290,15 +304,10 @@ fn a_switch_of_the_durability_takes_effect_at_once() {
 }
 
 #[test]
-fn an_upgraded_topic_uses_receipts_and_marks_once_it_is_set_again() {
-    let mut rig = start(Policy::LevelOne, &[1, 2, 3], &[]);
-    let max_version_level = Version::V3.level();
-    let update = FeatureUpdateKey { feature: CORELOG_VERSION.into(), max_version_level, ..Default::default() };
-    let request = UpdateFeaturesRequest { feature_updates: vec![update], ..Default::default() };
-    assert_eq!(rig.call(1, request, 2).error_code, 0);
-    rig.run_for(seconds(1));
+fn a_partly_relaxed_topic_uses_receipts_and_marks_once_it_is_set_again() {
+    let mut rig = start_partly_relaxed();
     rig.slow_down_all_flushes();
-    assert!(!rig.is_acknowledged_early(), "finalizing has weakened the topic");
+    assert!(!rig.is_acknowledged_early(), "the topic uses receipts too early");
     rig.end_faults();
     rig.set_durability(TOPIC, "relaxed");
     rig.run_for(seconds(1));

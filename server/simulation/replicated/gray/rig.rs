@@ -9,7 +9,6 @@ use std::time::Duration;
 use checker::Summary;
 use engine::node::BypassPolicy;
 use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::configs::broker_configs::MAX_VERSION;
 use engine_metadata::metadata::degraded::AUTO_DEGRADE;
 use engine_metadata::metadata::partitions::PartitionState;
 use engine_runtime::io::Instant;
@@ -61,7 +60,6 @@ pub(super) enum Policy {
     TwoReplicas,
     MinimumOfThree,
     SettingOff,
-    LevelOne,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -184,21 +182,11 @@ impl Rig {
             broker.set_setting("broker.rack", setup.has_racks.then_some(rack));
             broker.set_setting("replica.lag.time.max.ms", setup.max_lag_ms);
             setup.settings.iter().for_each(|(name, value)| broker.set_setting(name, Some(value)));
-            broker.set_setting(MAX_VERSION, (setup.policy == Policy::LevelOne).then_some("1"));
             cluster.world.set_disk_profile(broker.broker, HEALTHY_DISK);
             broker.start(setup.shards, false);
         }
         assert!(cluster.world.run_until(seconds(20), || cluster.brokers().iter().all(Broker::is_ready)));
         let mut rig = Rig { cluster, setup, sick: 0, producers: Vec::new(), seen: Observations::default() };
-        if setup.policy == Policy::LevelOne {
-            // The brokers are upgraded, but level 2 is not finalized.
-            for id in 1..=setup.nodes {
-                rig.stop(id);
-                rig.broker(id).set_setting(MAX_VERSION, None);
-                rig.start_broker(id);
-            }
-            rig.run_for(seconds(2));
-        }
         rig.wait_for("the first election", seconds(10), |rig| {
             rig.controller().is_some() && (1..=setup.nodes).all(|id| !rig.image().is_fenced(id))
         });

@@ -43,7 +43,7 @@ fn the_copies_of_a_damaged_source_pause_at_max_disk_and_keep_their_records() {
         pair.world.run_for(ms(20_000));
         assert_eq!(pair.mirror.offsets(TOPIC).start, 0, "the mirror has repeated the deletion up to {start}");
     }
-    pair.mirror.try_exclude(OUTPUT).expect("the cluster has level 2");
+    pair.mirror.try_exclude(OUTPUT).expect("the pattern is valid");
     pair.assert_equal(TOPIC);
 }
 

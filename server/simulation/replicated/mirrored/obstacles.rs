@@ -3,6 +3,8 @@
 mod access;
 
 use engine::mirror::api::{Action, Created, DigestRequest, Digests, MirrorSettings, TopicPage};
+use engine_control::controller::migration;
+use engine_metadata::metadata::acls::Permission;
 use engine_metadata::metadata::configs::broker_configs::MAX_VERSION;
 use engine_metadata::metadata::features::CORELOG_VERSION;
 use engine_runtime::io::sim::CrashKind;
@@ -129,25 +131,18 @@ fn a_client_that_cannot_pass_a_filler_gets_the_next_record() {
 }
 
 #[test]
-fn ranges_and_exclusions_wait_for_level_2() {
-    let pair = Pair::stopped(1, 1, 1);
-    pair.mirror.set_setting(MAX_VERSION, "1");
-    for side in [&pair.source, &pair.mirror] {
-        side.enable_authorizer();
-        side.start();
-    }
-    pair.source.create_topic(TOPIC, &[1], &[]);
-    [deny("User:*", "127.0.0.0/8"), allow("User:*")].into_iter().for_each(|acl| pair.source.add_acl(acl));
+fn a_range_that_a_migration_has_replaced_waits_for_the_operator() {
+    let pair = pair_that_is_open_by_default();
+    let grant = (Permission::Allow, "User:reader".to_owned(), "10.0.0.0/8".to_owned());
+    pair.source.add_acl(grant.clone());
     assert_eq!(pair.source.try_add_acl(deny("User:*", "127.0.0.0/33")), ErrorCode::InvalidRequest);
-    assert_eq!(pair.mirror.try_add_acl(deny("User:*", "10.0.0.0/8")), ErrorCode::UnsupportedVersion);
+    pair.mirror.add_acl(deny(migration::SUBSTITUTE_USER, "*"));
     pair.mirror.create_mirror(with_acls());
-    assert!(pair.mirror.try_exclude(BULK).is_err_and(|refusal| refusal.contains("corelog.version 2")));
-    assert_promotion_waits(&pair.mirror, "needs corelog.version 2");
-    assert!(pair.mirror.acls().is_empty(), "a permission precedes a denial");
+    assert_promotion_waits(&pair.mirror, "an upgrade has withheld");
+    assert!(!pair.mirror.acls().contains(&grant), "the mirror has put the range into force");
 
-    finalize(&pair.mirror, "2");
+    pair.mirror.add_acl(grant);
     pair.mirror.wait_until_writable();
-    assert_eq!(pair.mirror.acls(), pair.source.acls());
 }
 
 #[test]
@@ -376,7 +371,7 @@ fn a_source_stays_damaged_after_the_failover_of_one_topic() {
     pair.mirror.act(Action::Failover(Some(vec![TOPIC.to_owned()])));
     pair.mirror.act(Action::AcceptSource);
     assert_denial_stays(&pair);
-    pair.mirror.try_exclude(TOPIC).expect("the cluster has level 2");
+    pair.mirror.try_exclude(TOPIC).expect("the pattern is valid");
     pair.world.run_for(ms(15_000));
     assert!(pair.mirror.acls().is_empty(), "the exclusion accepts the source's state");
 }
@@ -395,7 +390,7 @@ fn a_source_that_has_lost_a_whole_topic_widens_no_access() {
     pair.mirror.act(Action::AcceptSource);
     pair.mirror.wait_for_problem("widens access");
     assert_eq!(Vec::from_iter(pair.mirror.acls()), [deny("User:former", "*")]);
-    pair.mirror.try_exclude(TOPIC).expect("the cluster has level 2");
+    pair.mirror.try_exclude(TOPIC).expect("the pattern is valid");
     pair.world.run_for(ms(15_000));
     assert_eq!(Vec::from_iter(pair.mirror.acls()), [allow("User:revoked")]);
 }
@@ -432,7 +427,7 @@ fn check_start_of_damaged_source(settings: MirrorSettings, seconds: u64) {
     pair.source.produce(1);
     pair.world.run_for(ms(1_000 * seconds));
     assert_eq!(pair.mirror.offsets(TOPIC), 0..11);
-    pair.mirror.try_exclude(OUTPUT).expect("the cluster has level 2");
+    pair.mirror.try_exclude(OUTPUT).expect("the pattern is valid");
     pair.assert_equal(TOPIC);
 }
 
@@ -480,22 +475,19 @@ fn the_records_of_a_restored_primary_are_not_counted_as_none() {
 #[test]
 #[ignore = "long"]
 fn deleted_records_do_not_survive_a_promotion() {
-    for max_level in ["1", "2"] {
-        let pair = Pair::stopped(1, 1, 3);
-        pair.mirror.set_setting(MAX_VERSION, max_level);
-        pair.source.start();
-        pair.mirror.start();
-        pair.source.create_topic(TOPIC, &[1], &[]);
-        pair.source.produce(10);
-        pair.mirror.create_mirror(settings(".*"));
-        // Node 1 runs the rounds.
-        pair.mirror.move_to(&[2]);
-        pair.mirror.sync();
-        pair.source.delete_records(6);
-        pair.mirror.act(Action::Promote { topics: None, needs_fence: false });
-        pair.mirror.wait_until_writable();
-        assert_eq!(pair.mirror.offsets(TOPIC).start, 6);
-    }
+    let pair = Pair::stopped(1, 1, 3);
+    pair.source.start();
+    pair.mirror.start();
+    pair.source.create_topic(TOPIC, &[1], &[]);
+    pair.source.produce(10);
+    pair.mirror.create_mirror(settings(".*"));
+    // Node 1 runs the rounds.
+    pair.mirror.move_to(&[2]);
+    pair.mirror.sync();
+    pair.source.delete_records(6);
+    pair.mirror.act(Action::Promote { topics: None, needs_fence: false });
+    pair.mirror.wait_until_writable();
+    assert_eq!(pair.mirror.offsets(TOPIC).start, 6);
 }
 
 #[test]
@@ -614,7 +606,7 @@ fn a_topic_without_a_copy_blocks_the_offsets_until_it_is_excluded() {
     pair.source.commit_offset(7);
     pair.mirror.wait_for_problem("has no copy");
     assert_eq!(pair.mirror.committed_offset(), -1, "the offset is ahead of the output");
-    pair.mirror.try_exclude(&format!("{OUTPUT}|{BULK}")).expect("the cluster has level 2");
+    pair.mirror.try_exclude(&format!("{OUTPUT}|{BULK}")).expect("the pattern is valid");
     pair.source.create_topic(BULK, &[1], &[]);
     pair.mirror.sync();
     let status = pair.mirror.status();

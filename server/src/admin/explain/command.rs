@@ -44,7 +44,6 @@ pub(crate) enum Command {
     ReplaceDisk(i32),
     AddController(i32),
     Rebalance,
-    Upgrade,
     WaitForMoves,
     CancelMoves,
     /// Elects the preferred leader of one partition, or of all.
@@ -134,7 +133,6 @@ impl Command {
             Command::ReplaceDisk(id) => parts!("cluster replace-disk", id),
             Command::AddController(id) => parts!("cluster add-controller", id),
             Command::Rebalance => parts!("cluster rebalance"),
-            Command::Upgrade => parts!("cluster upgrade"),
             Command::WaitForMoves => parts!("cluster moves"; "--wait" = ""),
             Command::CancelMoves => parts!("cluster moves"; "--cancel" = ""),
             Command::ElectPreferred(None) => parts!("cluster elect"),

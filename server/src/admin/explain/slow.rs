@@ -46,12 +46,9 @@ fn with_remedies(finding: Finding, id: i32, slowness: &Slowness) -> Finding {
         return finding.step(format!("{repair}, and then let it rejoin"), Command::Undrain(id));
     }
     let finding = finding.step(repair, None);
-    let stop = Command::WaitUntilOkToStop(vec![id]);
-    match () {
-        () if slowness.is_degraded => finding.step("after a repair, restart the node to let it rejoin at once", stop),
-        () if slowness.needs_upgrade => finding
-            .step("stop the node until it is repaired", stop)
-            .step("finalize the upgrade, which cannot be undone", Command::Upgrade),
-        () => finding.step("take it out of the ISRs that can spare it", Command::LeaveIsr(id)),
+    if slowness.is_degraded {
+        finding.step("after a repair, restart the node to let it rejoin at once", Command::WaitUntilOkToStop(vec![id]))
+    } else {
+        finding.step("take it out of the ISRs that can spare it", Command::LeaveIsr(id))
     }
 }

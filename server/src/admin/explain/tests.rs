@@ -217,7 +217,6 @@ fn a_degraded_node_is_named_and_is_not_said_to_catch_up() {
 #[test]
 fn a_slow_node_in_all_its_isrs_makes_the_cluster_unhealthy() {
     for (treatment, reason, remedy) in [
-        (Treatment::NeedsUpgrade, "corelog.version 2", Command::Upgrade),
         (Treatment::SwitchedOff, "auto.broker.degrade.enable", Command::LeaveIsr(2)),
         (Treatment::LeavesIsr, "--leave-isr", Command::Undrain(2)),
     ] {

@@ -65,12 +65,6 @@ impl Replacement {
         let mut failure = None;
         if !plan.accepted.is_empty() {
             client.say(&self.render_plan(&status, &plan));
-            if self == Replacement::Resync && admin.is_at_level_1()? {
-                client.say(
-                    "Warning: below corelog.version 2, the new copies can lose the configs that a mirror does not copy, \
-                     such as min.insync.replicas and those of tiered storage. Note them now, and set them again.\n",
-                );
-            }
             if confirm.confirm(&self.question(&plan.accepted))? {
                 let names = Vec::from_iter(plan.accepted.iter().map(|it| it.topic.clone()));
                 failure = self.send(&admin, name, &names, false, &mut result).err();

@@ -1,16 +1,14 @@
 //! Tests that this build serves the directories that a release has left after a kill, and restores its remote store.
 //!
-//! The fixture is an archive whose files have no trailing zeros. Its file `LENGTHS` lists their original lengths.
 //! No assertion may depend on the time that has passed since the fixture was written.
 
 use std::fs;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use flate2::Compression;
-use flate2::read::GzDecoder;
-use flate2::write::GzEncoder;
 use serde_json::{Value, json};
+use testkit::archive;
 use wire::protocol::messages::consumer_group_heartbeat::ConsumerGroupHeartbeatRequest;
 use wire::protocol::messages::share_group_heartbeat::ShareGroupHeartbeatRequest;
 
@@ -23,9 +21,8 @@ use crate::schema_registry::{record_schema, register, registry_of};
 use crate::security::write_file;
 use crate::staging::{OPEN_BY_DEFAULT, Stage, WITH_ACLS};
 
-const CLUSTER_ID: &str = "MkU3OEVBNTcwNTJENDM2Qg";
+pub(super) const CLUSTER_ID: &str = "MkU3OEVBNTcwNTJENDM2Qg";
 const DIRECTORIES: [&str; 3] = ["data", "journal", "store"];
-const LENGTHS: &str = "LENGTHS";
 
 /// The node stores its paths. Through `/proc/self/cwd`, they are the same in every folder.
 const CONFIG: &str = r#"
@@ -65,20 +62,24 @@ const EXPORTED: &str = concat!(
     "\n"
 );
 
-fn start(folder: &Folder) -> (Broker, Cli) {
+pub(super) fn start(folder: &Folder, flags: &[&str]) -> (Broker, Cli) {
     for name in DIRECTORIES.into_iter().chain(["mirrors"]) {
         fs::create_dir_all(folder.path(name)).expect("the folder is writable");
     }
     write_file(folder, "node.toml", CONFIG);
     let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
     command.current_dir(folder.path("")).env_remove("CORELOG_FAULT").env_remove("CORELOG_LOG");
-    command.args(["--config", "node.toml", "--cluster-id", CLUSTER_ID]).args(WITH_ACLS).args(OPEN_BY_DEFAULT);
+    command
+        .args(["--config", "node.toml", "--cluster-id", CLUSTER_ID])
+        .args(WITH_ACLS)
+        .args(OPEN_BY_DEFAULT)
+        .args(flags);
     let broker = Broker::spawn(folder, &mut command).expect("the broker starts");
     let cli = Cli::new(broker.address);
     (broker, cli)
 }
 
-fn files(dir: &Path) -> Vec<PathBuf> {
+pub(super) fn files(dir: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
@@ -131,7 +132,7 @@ fn create_groups(stage: Stage, cli: &Cli) {
 /// Runs a node, kills it, and returns the archive of its files.
 fn generate() -> Vec<u8> {
     let folder = Folder::new("release-generator");
-    let (broker, cli) = start(&folder);
+    let (broker, cli) = start(&folder, &[]);
     let stage = Stage(broker.address);
     cli.run_with_input("apply -f - --yes", TOPICS.as_bytes()).expect_status(0);
     cli.ok("topic create local");
@@ -156,7 +157,7 @@ fn generate() -> Vec<u8> {
     }
     // A clean stop moves the records so far into segments.
     assert!(broker.stop().status.success());
-    let (broker, cli) = start(&folder);
+    let (broker, cli) = start(&folder, &[]);
     Stage(broker.address).open_transaction("open", &["local"]);
     produce(&cli, "recent --format json", EXPORTED);
     drop(broker);
@@ -165,33 +166,19 @@ fn generate() -> Vec<u8> {
 }
 
 fn pack(folder: &Folder) -> Vec<u8> {
-    let mut archive = tar::Builder::new(GzEncoder::new(Vec::new(), Compression::best()));
-    let mut append = |name: &Path, contents: &[u8]| {
-        let mut header = tar::Header::new_gnu();
-        header.set_size(contents.len() as u64);
-        header.set_mode(0o644);
-        archive.append_data(&mut header, name, contents).expect("the archive is in memory");
-    };
-    let mut lengths = String::new();
-    for path in DIRECTORIES.iter().flat_map(|name| files(&folder.path(name))) {
+    archive::pack(DIRECTORIES.iter().flat_map(|name| files(&folder.path(name))).map(|path| {
         let name = path.strip_prefix(folder.path("")).expect("the file is in the folder");
-        let contents = fs::read(&path).expect("the file is readable");
-        append(name, &contents[..contents.iter().rposition(|byte| *byte != 0).map_or(0, |last| last + 1)]);
-        lengths += &format!("{} {}\n", contents.len(), name.display());
-    }
-    append(Path::new(LENGTHS), lengths.as_bytes());
-    archive.into_inner().and_then(GzEncoder::finish).expect("the archive is in memory")
+        (name.to_owned(), fs::read(&path).expect("the file is readable"))
+    }))
 }
 
-fn unpack(archive: &[u8], name: &str) -> Folder {
+pub(super) fn unpack(archive: &[u8], name: &str) -> Folder {
     let folder = Folder::new(name);
-    let mut archive = tar::Archive::new(GzDecoder::new(archive));
-    archive.set_preserve_mtime(false);
-    archive.unpack(folder.path("")).expect("a valid archive");
-    for line in fs::read_to_string(folder.path(LENGTHS)).expect("the archive lists its files").lines() {
-        let (length, name) = line.split_once(' ').expect("a length and a name");
-        let file = fs::File::options().write(true).open(folder.path(name)).expect("the file exists");
-        file.set_len(length.parse().expect("a number")).expect("the file is writable");
+    for (name, contents, length) in archive::unpack(archive) {
+        let path = folder.path("").join(name);
+        fs::create_dir_all(path.parent().expect("the file is in the folder")).expect("the folder is writable");
+        let mut file = fs::File::create(path).expect("the folder is writable");
+        file.write_all(&contents).and_then(|()| file.set_len(length as u64)).expect("the file is writable");
     }
     folder
 }
@@ -215,7 +202,8 @@ fn assert_backed_up_state(broker: &Broker, cli: &Cli) {
 }
 
 fn assert_directories_are_served(folder: &Folder) {
-    let (broker, cli) = start(folder);
+    let (broker, cli) = start(folder, &[]);
+    assert!(cli.json("cluster status")["version"].as_i64() >= Some(3));
     assert_backed_up_state(&broker, &cli);
     assert_eq!(cli.ok("topic consume recent --json"), EXPORTED);
     produce(&cli, "recent --format json", EXPORTED);
@@ -238,11 +226,15 @@ fn assert_directories_are_served(folder: &Folder) {
     assert!(!broker.log().contains("corrupt "), "{}", broker.log());
 }
 
-fn assert_store_is_restored(folder: &Folder) {
+pub(super) fn lose_disks(folder: &Folder) {
     for name in ["data", "journal"] {
         fs::remove_dir_all(folder.path(name)).expect("the folder is writable");
     }
-    let (broker, cli) = start(folder);
+}
+
+fn assert_store_is_restored(folder: &Folder) {
+    lose_disks(folder);
+    let (broker, cli) = start(folder, &[]);
     cli.ok(&format!("remote restore --confirm={CLUSTER_ID}"));
     assert_backed_up_state(&broker, &cli);
 }

@@ -13,9 +13,6 @@ pub const MAX_LISTED_MOVES: usize = 1_000;
 pub const MAX_TOPICS: usize = 1_000;
 /// The maximum size of a request's JSON.
 pub const MAX_REQUEST_BYTES: usize = 512 << 10;
-/// The reason why [`OperationsRequest::LeaveIsr`] fails at level 1.
-pub const LEAVE_ISR_NEEDS_UPGRADE: &str =
-    "--leave-isr needs corelog.version 2. Run `corelog cluster upgrade`, or stop the node instead.";
 
 /// Encodes a request or a response.
 pub fn to_json(value: &impl Serialize) -> String {
@@ -62,7 +59,7 @@ pub enum OperationsRequest {
         /// The node id.
         node: i32,
     },
-    /// Takes a drained node out of every ISR that can spare it, until the drain ends: `null`. Needs level 2.
+    /// Takes a drained node out of every ISR that can spare it, until the drain ends: `null`.
     LeaveIsr {
         /// The node id.
         node: i32,

@@ -1,11 +1,10 @@
 //! The conditions for starting an operation that depend on the metadata alone.
 
+use engine_metadata::metadata::MetadataImage;
 use engine_metadata::metadata::operations::{Goal, Operation};
-use engine_metadata::metadata::{MetadataImage, features};
-use engine_runtime::version::Version;
 use wire::protocol::{ApiError, ErrorCode};
 
-use super::api::{LEAVE_ISR_NEEDS_UPGRADE, MAX_TOPICS};
+use super::api::MAX_TOPICS;
 use crate::controller::request::truncate_name;
 
 pub(super) fn invalid(reason: String) -> ApiError {
@@ -51,10 +50,7 @@ pub(super) fn check_start(image: &MetadataImage, goal: &Goal, is_automatic: bool
 }
 
 /// Checks that an operator may take `node` out of its ISRs.
-pub(crate) fn check_leave_isr(image: &MetadataImage, node: i32) -> Result<(), ApiError> {
-    if features::version(image) < Version::V2 {
-        return Err(ApiError::new(ErrorCode::UnsupportedVersion, LEAVE_ISR_NEEDS_UPGRADE));
-    }
+pub(super) fn check_leave_isr(image: &MetadataImage, node: i32) -> Result<(), ApiError> {
     if !image.brokers.contains_key(&node) {
         return Err(unknown_node(image, node));
     }

@@ -26,7 +26,7 @@ pub struct LoadReport {
     pub sizes: Vec<(PartitionId, u64)>,
     /// True if the broker's `--max-disk` also counts the preallocation and the compaction output of a replica.
     pub counts_overhead: bool,
-    /// The recent produce rates of the busiest leaders in bytes per second, sorted by partition. Empty at level 1.
+    /// The recent produce rates of the busiest leaders in bytes per second, sorted by partition.
     pub rates: Vec<(PartitionId, u64)>,
 }
 

@@ -98,7 +98,7 @@ pub enum Step {
     SetThrottle(u64, u64),
     /// Ends the drain of a node, or lets a decommissioned node register again. The second field is the current time.
     Undrain(i32, i64),
-    /// Degrades a drained node until its drain ends. This step exists from level 2.
+    /// Degrades a drained node until its drain ends.
     LeaveIsr(i32),
 }
 

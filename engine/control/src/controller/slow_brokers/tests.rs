@@ -17,7 +17,6 @@ impl Cluster {
     fn new(brokers: i32) -> Cluster {
         let detector = SlowBrokerDetector::default();
         let mut cluster = Cluster { detector, image: MetadataImage::default(), now: Instant::default(), returns: 0 };
-        cluster.set_level(2);
         (1..=brokers).for_each(|id| cluster.apply(MetadataRecord::RegisterBroker(Broker { id, ..Broker::default() })));
         cluster
     }
@@ -25,10 +24,6 @@ impl Cluster {
     fn apply(&mut self, record: MetadataRecord) {
         self.image.apply(&record).expect("the record is valid");
         self.detector.observe(self.now, &self.image);
-    }
-
-    fn set_level(&mut self, level: i16) {
-        self.apply(MetadataRecord::Feature { name: features::CORELOG_VERSION.to_owned(), level });
     }
 
     /// Lets `fault` change each broker's healthy report for `seconds`, and returns the degraded brokers.
@@ -155,13 +150,10 @@ fn a_degradation_that_moves_the_problem_is_undone() {
 }
 
 #[test]
-fn only_one_broker_is_degraded_and_none_at_level_1() {
+fn only_one_broker_is_degraded() {
     let mut cluster = Cluster::new(6);
-    cluster.set_level(1);
-    assert_eq!(cluster.run(20, slow_disks(&[2, 3])), []);
+    assert_eq!(cluster.run(20, slow_disks(&[2, 3])).len(), 1);
     assert_eq!(cluster.named(), [2, 3]);
-    cluster.set_level(2);
-    assert_eq!(cluster.run(1, slow_disks(&[2, 3])).len(), 1);
 }
 
 #[test]

@@ -1,7 +1,6 @@
 //! The default durability of new topics, and the changes that must not weaken a topic.
 
 use engine_metadata::metadata::configs::broker_configs::ConfigSource;
-use engine_metadata::metadata::features::CORELOG_VERSION;
 use engine_metadata::metadata::mirrors::MirrorSettings;
 
 use super::*;
@@ -14,12 +13,8 @@ const PARTLY_RELAXED: (Option<bool>, bool) = (Some(true), false);
 const RELAXED: (Option<bool>, bool) = (Some(true), true);
 
 impl Cluster {
-    fn relaxed_by_default(level: i16) -> Cluster {
-        let mut cluster = Cluster::new(&[(DEFAULT, "relaxed"), ("remote.log.storage.system.enable", "true")]);
-        let record = MetadataRecord::Feature { name: CORELOG_VERSION.to_owned(), level };
-        let offset = cluster.controller.image().offset + 1;
-        cluster.controller.apply(&[record], offset).unwrap();
-        cluster
+    fn relaxed_by_default() -> Cluster {
+        Cluster::new(&[(DEFAULT, "relaxed"), ("remote.log.storage.system.enable", "true")])
     }
 
     /// Returns whether the topic's own `durability` is `relaxed`, and whether the topic allows receipts.
@@ -34,10 +29,11 @@ impl Cluster {
         self.durability(name)
     }
 
-    fn finalize_level_3(&mut self) {
-        let updates = vec![FeatureUpdate { name: CORELOG_VERSION.to_owned(), level: 3, upgrade_type: 1 }];
-        let reply = self.handle(ControllerRequest::UpdateFeatures { updates, validate_only: false });
-        assert_eq!(reply, ControllerReply::UpdateFeatures(Ok(())));
+    /// Makes a topic relaxed as the levels below 3 have stored it: without the flag that allows receipts.
+    fn relax_without_receipts(&mut self, name: &str) {
+        let topic_id = self.topic(name).id;
+        let record = MetadataRecord::TopicConfig { topic_id, name: "durability".into(), value: Some("relaxed".into()) };
+        self.controller = self.controller.with_records(&[record]);
     }
 
     fn change_mirror(&mut self, change: MirrorChange) {
@@ -70,7 +66,7 @@ impl Cluster {
 
 #[test]
 fn the_default_is_stored_in_new_topics_only() {
-    let mut cluster = Cluster::relaxed_by_default(3);
+    let mut cluster = Cluster::relaxed_by_default();
     assert_eq!(cluster.durability_of_new("static", &[]), RELAXED);
     cluster.alter(broker(""), &[(DEFAULT, SET, Some("flushed"))]).unwrap();
     assert_eq!(cluster.durability_of_new("between", &[]), UNSET);
@@ -83,7 +79,7 @@ fn the_default_is_stored_in_new_topics_only() {
 #[test]
 fn a_validation_shows_the_default() {
     let request = ControllerRequest::CreateTopics { topics: vec![topic("t", 1, 1)], validate_only: true };
-    let (reply, records) = Cluster::relaxed_by_default(3).decide(request);
+    let (reply, records) = Cluster::relaxed_by_default().decide(request);
     let ControllerReply::CreateTopics(mut created) = reply else { panic!("expected a CreateTopics reply: {reply:?}") };
     let entry = created.remove(0).result.unwrap().configs.into_iter().find(|it| it.name == "durability").unwrap();
     assert_eq!((entry.value.as_deref(), entry.source), (Some("relaxed"), ConfigSource::DynamicTopic));
@@ -92,7 +88,7 @@ fn a_validation_shows_the_default() {
 
 #[test]
 fn the_default_spares_topics_that_must_flush() {
-    let mut cluster = Cluster::relaxed_by_default(3);
+    let mut cluster = Cluster::relaxed_by_default();
     assert_eq!(cluster.durability_of_new("explicit", &[("durability", "flushed")]), (Some(false), false));
     assert_eq!(cluster.durability_of_new("each", &[("flush.messages", "1")]), UNSET);
     for name in ["__consumer_offsets", "__transaction_state", "__share_group_state", "_schemas"] {
@@ -108,7 +104,7 @@ fn the_default_spares_topics_that_must_flush() {
 /// The flag is permanent, and would make these topics wait for all replicas after a restart of the cluster.
 #[test]
 fn a_topic_that_always_flushes_never_allows_receipts() {
-    let mut cluster = Cluster::relaxed_by_default(3);
+    let mut cluster = Cluster::relaxed_by_default();
     for name in ["__consumer_offsets", "_schemas"] {
         assert_eq!(cluster.durability_of_new(name, &[("durability", "relaxed")]), PARTLY_RELAXED, "{name}");
         cluster.alter(named(name), &[("durability", SET, Some("relaxed"))]).unwrap();
@@ -117,22 +113,19 @@ fn a_topic_that_always_flushes_never_allows_receipts() {
 }
 
 #[test]
-fn finalizing_level_3_weakens_no_topic() {
-    for level in [1, 2] {
-        let mut cluster = Cluster::relaxed_by_default(level);
-        assert_eq!(cluster.durability_of_new("default", &[]), PARTLY_RELAXED);
-        assert_eq!(cluster.durability_of_new("explicit", &[("durability", "relaxed")]), PARTLY_RELAXED);
-        cluster.finalize_level_3();
-        cluster.alter(named("default"), &[("retention.ms", SET, Some("5"))]).unwrap();
-        assert_eq!(["default", "explicit"].map(|name| cluster.durability(name)), [PARTLY_RELAXED; 2]);
-        cluster.alter(named("explicit"), &[("durability", SET, Some("relaxed"))]).unwrap();
-        assert_eq!(["default", "explicit"].map(|name| cluster.durability(name)), [PARTLY_RELAXED, RELAXED]);
-    }
+fn only_setting_the_durability_again_weakens_a_topic_from_below_level_3() {
+    let mut cluster = Cluster::relaxed_by_default();
+    cluster.durability_of_new("old", &[("durability", "flushed")]);
+    cluster.relax_without_receipts("old");
+    cluster.alter(named("old"), &[("retention.ms", SET, Some("5"))]).unwrap();
+    assert_eq!(cluster.durability("old"), PARTLY_RELAXED);
+    cluster.alter(named("old"), &[("durability", SET, Some("relaxed"))]).unwrap();
+    assert_eq!(cluster.durability("old"), RELAXED);
 }
 
 #[test]
 fn a_mirror_relaxes_no_topic() {
-    let mut cluster = Cluster::relaxed_by_default(3);
+    let mut cluster = Cluster::relaxed_by_default();
     for _ in 0..2 {
         cluster.mirror("copy");
         assert_eq!(cluster.durability("copy"), UNSET);
@@ -143,7 +136,7 @@ fn a_mirror_relaxes_no_topic() {
 
 #[test]
 fn a_resync_keeps_the_durability_of_the_replaced_topic() {
-    let mut cluster = Cluster::relaxed_by_default(2);
+    let mut cluster = Cluster::relaxed_by_default();
     let source = cluster.mirror("copy");
     let relax = |cluster: &mut Cluster| cluster.alter(named("copy"), &[("durability", SET, Some("relaxed"))]).unwrap();
     let resync = |cluster: &mut Cluster| {
@@ -151,8 +144,7 @@ fn a_resync_keeps_the_durability_of_the_replaced_topic() {
         cluster.change_mirror(MirrorChange::Resync { topics, sources: vec![source.clone()] });
         cluster.durability("copy")
     };
-    relax(&mut cluster);
-    cluster.finalize_level_3();
+    cluster.relax_without_receipts("copy");
     assert_eq!(resync(&mut cluster), PARTLY_RELAXED);
     relax(&mut cluster);
     assert_eq!(resync(&mut cluster), RELAXED);
@@ -163,7 +155,7 @@ fn a_restore_weakens_no_topic() {
     for (topic, expected) in
         [(topic("configured", 1, 1), UNSET), (with_config("durability", "relaxed"), PARTLY_RELAXED)]
     {
-        let mut cluster = Cluster::relaxed_by_default(3);
+        let mut cluster = Cluster::relaxed_by_default();
         let step = remote::RemoteRestore::Topic { id: Uuid([7; 16]), topic, pointers: BTreeMap::new() };
         assert_eq!(cluster.handle(ControllerRequest::RestoreRemote(step)), ControllerReply::Done(Ok(())));
         assert_eq!(cluster.durability("configured"), expected);

@@ -20,7 +20,7 @@ impl Cluster {
         cluster
     }
 
-    /// Applies the record that release 0.1.0 wrote for a downgrade of `eligible.leader.replicas.version`.
+    /// Applies a stored downgrade of `eligible.leader.replicas.version`.
     pub(super) fn store_elr_level_0(&mut self) {
         let record = MetadataRecord::Feature { name: ELIGIBLE_LEADER_REPLICAS_VERSION.to_owned(), level: 0 };
         let offset = self.controller.image().offset + 1;
@@ -28,7 +28,7 @@ impl Cluster {
     }
 
     fn start_node(&mut self, id: i32, settings: &[(&str, i16)]) {
-        let mut info = local_node_info(engine_runtime::version::Version::LATEST, None);
+        let mut info = local_node_info(Version::LATEST, None);
         info.static_min_isr.extend(settings.iter().map(|(name, value)| ((*name).to_owned(), *value)));
         let announcement =
             node_info::NodeAnnouncement { id, directory_id: DIRECTORY, address: format!("n{id}:1"), node_info: info };

@@ -320,13 +320,6 @@ fn a_node_leaves_its_isrs_only_while_it_is_drained() {
 }
 
 #[test]
-fn leaving_the_isrs_needs_level_2() {
-    let reply = Cluster::new(&[]).handle(ControllerRequest::Operate(Step::LeaveIsr(1)));
-    let ControllerReply::Done(result) = reply else { panic!("expected a Done reply") };
-    assert_refused(result, ErrorCode::UnsupportedVersion, "cluster upgrade");
-}
-
-#[test]
 fn a_drained_node_gets_no_new_replicas() {
     let mut it = Fixture::new(3, 1, 1);
     let node = (1..=3).find(|id| it.replicas_on(*id) == 0).unwrap();

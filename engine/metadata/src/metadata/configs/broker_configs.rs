@@ -60,6 +60,8 @@ pub static BROKER_CONFIGS: LazyLock<Vec<BrokerConfigDef>> = LazyLock::new(|| {
 
 /// The static config that makes a node act like a build whose newest [`Version`] is the config's value.
 pub const MAX_VERSION: &str = "corelog.version.max";
+/// The static config with the nodes that the migration of a cluster below [`Version::OLDEST_RUNNING`] does not wait for.
+pub const ABSENT_NODES: &str = "corelog.version.absent.nodes";
 
 /// Looks up a broker config by its exact name.
 pub fn find(name: &str) -> Option<&'static BrokerConfigDef> {
@@ -327,7 +329,7 @@ impl Settings {
     /// Returns the newest version that this node may use: the build's latest, unless [`MAX_VERSION`] names another.
     pub fn max_version(&self) -> Version {
         let limit = self.static_configs.get(MAX_VERSION).and_then(|level| level.trim().parse().ok());
-        limit.map_or(Version::LATEST, Version::from_level).clamp(Version::OLDEST, Version::MAX)
+        limit.map_or(Version::LATEST, Version::from_level).min(Version::MAX)
     }
 }
 
@@ -483,6 +485,16 @@ impl<'a> BrokerValues<'a> {
 mod tests {
     use super::*;
     use crate::metadata::MetadataImage;
+
+    #[test]
+    fn a_highest_version_at_which_the_build_cannot_run_is_refused() {
+        let with_max = |level: &str| Settings::new(1, [(MAX_VERSION.to_owned(), level.to_owned())].into());
+        for level in ["1", "2"] {
+            let reason = with_max(level).unwrap_err();
+            assert!(reason.contains(MAX_VERSION) && reason.contains("at least 3"), "{reason}");
+        }
+        assert_eq!(with_max("3").unwrap().max_version(), Version::V3);
+    }
 
     #[test]
     fn the_table_is_sorted_and_its_defaults_are_valid() {

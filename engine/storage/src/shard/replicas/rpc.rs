@@ -39,7 +39,6 @@ variants!(Frame {
     1 => Replication(message),
     2 => Request(number, rpc),
     3 => Response(number, rpc_response),
-    #[since(V2)]
     4 => CopyingBacklog,
 });
 
@@ -90,7 +89,7 @@ variants!(RpcRequest {
     10 => Lag(offsets),
     11 => ReclaimSpace(parts),
     12 => Append(id, records),
-    13 => MirrorProgress { ids, #[since(V2)] released_starts },
+    13 => MirrorProgress { ids, released_starts },
     14 => MirrorOffsets(at, offsets),
     #[since(V4)]
     15 => FollowerStops(notice),
@@ -276,6 +275,7 @@ fields!(StopNotice { broker, incarnation, step, partitions });
 mod tests {
     #[test]
     fn frames_match_the_golden_files() {
-        engine_runtime::link::samples::check_golden::<super::Frame>("shard-messages");
+        use engine_runtime::link::{golden, samples};
+        samples::check_golden::<super::Frame>("shard-messages", golden::link_versions());
     }
 }

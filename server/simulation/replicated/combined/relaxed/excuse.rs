@@ -1,6 +1,6 @@
 //! Decides whether a partition's new leader may be missing acknowledged records. All of these must hold:
 //!
-//! - The topic was relaxed while the record was produced. With followers, it was made relaxed at level 3.
+//! - The topic was relaxed while the record was produced.
 //! - At least `min.insync.replicas` replicas have crashed with the record in memory and its write incomplete, or have
 //!   lost their disks. The simulator reports the crashes. A normal exit is none.
 //! - No replica that could have been elected has the record.
@@ -64,7 +64,6 @@ pub(super) struct Metadata {
     pub marked: Vec<i32>,
     pub min_isr: usize,
     pub is_relaxed: bool,
-    pub is_level_3: bool,
     pub uploaded_end: i64,
 }
 
@@ -78,8 +77,6 @@ pub(super) struct Evidence {
     pub ends: BTreeMap<i32, ReplicaEnd>,
     /// By broker, the time at which its disk was replaced.
     pub replaced_disks: BTreeMap<i32, Instant>,
-    /// True if a request that makes the topic relaxed may have taken effect at level 3.
-    pub is_relaxed_at_level_3: bool,
 }
 
 impl Evidence {
@@ -145,10 +142,7 @@ impl Evidence {
     }
 
     fn check_durability(&self, batch: &Acknowledgement) -> Result<(), String> {
-        let acknowledges_early = |metadata: &Metadata| {
-            metadata.is_relaxed && (metadata.replicas.len() == 1 || metadata.is_level_3 && self.is_relaxed_at_level_3)
-        };
-        match self.metadata_since(batch.origin).any(acknowledges_early) {
+        match self.metadata_since(batch.origin).any(|metadata| metadata.is_relaxed) {
             true => Ok(()),
             false => Err(format!("the partition had to flush {batch:?} before its acknowledgement")),
         }
@@ -195,7 +189,6 @@ mod tests {
             marked: vec![1, 2],
             min_isr: 2,
             is_relaxed: true,
-            is_level_3: true,
             uploaded_end: 10,
         };
         let after = Metadata { leader_epoch: 2, partition_epoch: 2, electable: vec![1], ..before.clone() };
@@ -205,7 +198,6 @@ mod tests {
             crashes: [1, 2].map(|broker| Crash { broker, time: at_ms(500), unflushed: 10..12 }).into(),
             ends: [(1, end(10)), (2, end(10)), (3, end(12))].into(),
             replaced_disks: BTreeMap::new(),
-            is_relaxed_at_level_3: true,
         }
     }
 
@@ -239,13 +231,6 @@ mod tests {
     #[test]
     fn loss_needs_a_topic_that_acknowledges_early() {
         assert!(with_metadata(|it| it.is_relaxed = false).contains("had to flush"));
-        assert!(with_metadata(|it| it.is_level_3 = false).contains("had to flush"));
-        assert!(violation(|it| it.is_relaxed_at_level_3 = false).contains("had to flush"));
-        let single_replica = |metadata: &mut Metadata| {
-            metadata.replicas = vec![1];
-            metadata.is_level_3 = false;
-        };
-        assert_eq!(with_metadata(single_replica), "");
     }
 
     #[test]

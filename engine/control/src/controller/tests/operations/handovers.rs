@@ -1,7 +1,5 @@
 //! Nominations whose leader does not respond.
 
-use engine_runtime::version::Version;
-
 use super::*;
 use crate::controller::handovers::{HANDOVER_TIMEOUT, HandoverTimers};
 
@@ -64,15 +62,6 @@ fn an_expiry_reverts_the_move_of_a_rebalance() {
     assert_eq!(it.image().nominations.count(1), 2);
     it.cluster.handle(ControllerRequest::ExpireHandovers(1));
     assert_eq!((it.led_by(1), it.replicas_on(2), it.image().nominations.count(1)), (4, 0, 0));
-}
-
-#[test]
-fn level_2_elects_directly() {
-    let mut it = stalled(2, 1, 2);
-    it.apply(crate::controller::features::initial_version(Version::V2));
-    let follower = 3 - it.states()[0].leader;
-    let state = reassign(&mut it, vec![follower]);
-    assert_eq!((state.leader, state.successor, state.replicas), (follower, None, vec![follower]));
 }
 
 #[test]

@@ -1,7 +1,9 @@
 //! The definitions of the broker configs. The macro `configs!` explains the form of a row.
 
+use engine_runtime::version::Version;
+
 use super::UpdateMode::{self, Dynamic, Fixed, PerBroker};
-use super::{BrokerConfigDef, MAX_VERSION, STANDARD_AUTHORIZER};
+use super::{ABSENT_NODES, BrokerConfigDef, MAX_VERSION, STANDARD_AUTHORIZER};
 use crate::metadata::configs::{ConfigDef, ConfigType as T, Constraint as V, Description, configs};
 
 /// The only accepted value of `metric.reporters`.
@@ -587,9 +589,12 @@ pub const INTERNAL_CONFIGS: &[BrokerConfigDef] = configs! {
     ignored("controller.quorum.fetch.max.bytes", T::Int, Some("1048576"), V::AtLeast(1), Fixed),
     /// The maximum size of a fetch from a metadata snapshot.
     ignored("controller.quorum.fetch.snapshot.max.bytes", T::Int, Some("1048576"), V::AtLeast(1), Fixed),
+    /// The ids of nodes that are permanently gone. A cluster below level 3 of corelog.version then raises its level
+    /// without waiting for them. Set it on all controllers, and remove it afterwards.
+    supported(ABSENT_NODES, T::List, Some(""), V::Any, Fixed),
     /// The highest level of the feature corelog.version that this node supports. A new cluster starts at this level, so
-    /// it can still be rolled back to an older release. The default is the highest level of the installed release.
-    supported(MAX_VERSION, T::Int, None, V::AtLeast(1), Fixed),
+    /// it can still be rolled back to the previous release. The default is the highest level of the installed release.
+    supported(MAX_VERSION, T::Int, None, V::AtLeast(Version::OLDEST_RUNNING.0 as i64), Fixed),
     /// The durability that a new topic gets unless its creation sets one. 'relaxed' is stored in the topic, so a change
     /// affects no existing topic. Internal, mirrored and restored topics, the topic _schemas, and topics with
     /// flush.messages=1 never get it. The active controller's value applies, so set it for the whole cluster.

@@ -210,8 +210,9 @@ class CheckedProducer:
         for producer in self.producers:
             try:
                 producer.flush(TIMEOUT_S)
-            except KafkaException as error:
-                self.problems.add("error", repr(error))
+            except (KafkaException, SystemError) as error:
+                # After a fatal error, the client calls `on_delivery` with that exception pending: a SystemError.
+                self.problems.add("error", repr(error.__cause__ or error))
 
     def on_delivery(self, number: int, error: KafkaError | None, message: Message) -> None:
         # librdkafka has no offset if it infers a record's success from that of a later record.

@@ -1,9 +1,11 @@
 """A broker with a JWKS starts only if it verifies the audience and issuer of tokens, or if a setting waives that."""
 
+import contextlib
 import json
 import os
 
 import pytest
+import wire
 from brokers import Broker, free_port, wait_until
 from interop import lab
 from kafka_server import JAVA_OPTIONS, kafka_command
@@ -58,4 +60,11 @@ def test_no_start_with_a_jwks_but_no_expected_audience(start):
 
 def test_allow_unverified_audience_allows_the_start(start):
     port = free_port()
-    start(port, "sasl.oauthbearer.allow.unverified.audience=true").wait_until_listening(port, 120)
+    broker = start(port, "sasl.oauthbearer.allow.unverified.audience=true")
+
+    # An open port would not do, because the broker binds it before it checks these settings.
+    def accepts_the_mechanism():
+        with contextlib.closing(wire.Client(port)) as client:
+            return client.request("SaslHandshake", 1, {"Mechanism": "OAUTHBEARER"})["ErrorCode"] == wire.NONE
+
+    broker.wait_until("a SASL handshake", accepts_the_mechanism, 120, ignoring=(OSError, EOFError))

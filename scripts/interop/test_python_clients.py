@@ -1,6 +1,7 @@
 """Groups and transactions with librdkafka (confluent-kafka), and with kafka-python, which is pure Python."""
 
 import contextlib
+import warnings
 
 import confluent_kafka as rdkafka
 import pytest
@@ -136,8 +137,9 @@ class KafkaPython(Library):
     no_offset = None
 
     def __init__(self, cleanup, address, login=None):
-        # This import is too slow for the collection of the checks.
-        import kafka
+        # This import is too slow for the collection of the checks. It also uses deprecated functions of importlib.
+        with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+            import kafka
 
         self.kafka = kafka
         self.fencing_errors = (kafka.errors.ProducerFencedError, kafka.errors.InvalidProducerEpochError)

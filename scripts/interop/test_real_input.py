@@ -95,6 +95,9 @@ class Topics:
     def verify(self, reader, writer, codec):
         topic = self.write(writer, codec)
         records = self.read(reader, topic)
+        digest = hash(tuple(records))
+        if self.first_readings.get(topic) == digest:
+            return
         ends = collections.Counter()
         homes = {}
         values = collections.defaultdict(list)
@@ -105,7 +108,6 @@ class Topics:
             values[key].append(value)
         for key in sorted(values.keys() | self.values.keys()):
             assert values.get(key) == self.values.get(key), f"the values of {key} differ from the corpus"
-        digest = hash(tuple(records))
         assert self.first_readings.setdefault(topic, digest) == digest, "the records differ from the first reading"
 
 

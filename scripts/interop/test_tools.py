@@ -91,8 +91,9 @@ def test_configs_of_a_topic(tools):
     assert "max.message.bytes=2000000" in own
     assert "segment.bytes=1048576" not in own
     effective = tools.configs(f"{entity} --describe --all")
-    assert "compression.type=producer" in effective
-    assert "segment.bytes=1073741824" in effective
+    # The rest of each line has synonyms, which include the default.
+    assert has("^ *compression.type=producer ", effective)
+    assert has("^ *segment.bytes=1073741824 ", effective)
     tools.configs(f"{entity} --alter --add-config no.such.config=1", fails=True)
 
 

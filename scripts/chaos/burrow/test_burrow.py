@@ -10,6 +10,7 @@ Commit number n sets the offset of partition p to n * PARTITIONS + p, so an offs
 import contextlib
 import json
 import signal
+import socket
 import urllib.request
 
 import pytest
@@ -101,7 +102,15 @@ def zookeeper_port(tmp_path, cleanup):
     config.write_text(f"dataDir={tmp_path}/zookeeper\nclientPortAddress=127.0.0.1\nclientPort={port}\n")
     command = [*java(ZOOKEEPER_JAR), "-Dzookeeper.admin.enableServer=false"]
     command += ["org.apache.zookeeper.server.ZooKeeperServerMain", config]
-    cleanup.enter_context(Broker(command, tmp_path / "zookeeper.log")).wait_until_listening(port)
+    zookeeper = cleanup.enter_context(Broker(command, tmp_path / "zookeeper.log"))
+
+    # ZooKeeper listens before it serves, and Burrow exits if its first connection is closed.
+    def is_serving():
+        with socket.create_connection(("127.0.0.1", port), 10) as connection, connection.makefile() as answer:
+            connection.sendall(b"srvr")
+            return "Mode: standalone" in answer.read()
+
+    zookeeper.wait_until("the start of ZooKeeper", is_serving, interval_s=0.2, ignoring=OSError)
     return port
 
 

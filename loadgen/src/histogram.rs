@@ -1,15 +1,12 @@
 //! Latency histograms (HDR, three significant digits, 1 µs to 10 minutes) and HdrHistogram's exchange formats.
-//!
-//! The binary format is implemented here, because the `serialization` feature of the hdrhistogram crate would change
-//! the features of flate2, and thus force a second build of the engine.
 
 use std::fmt::Write;
 use std::io::Read;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use bytes::{Buf, BufMut};
-use flate2::read::{ZlibDecoder, ZlibEncoder};
+use flate2::read::ZlibDecoder;
 use hdrhistogram::Histogram;
+use hdrhistogram::serialization::{self, Serializer as _, V2DeflateSerializer, V2Serializer};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 const LOWEST_NS: u64 = 1_000;
@@ -20,11 +17,12 @@ const MIN_SAMPLES_FOR_P9999: u64 = 1_000_000;
 
 /// The first percentile of [`Latencies::curve`].
 pub(crate) const MEDIAN_NINES: f64 = std::f64::consts::LOG10_2;
-/// The magic numbers of HdrHistogram's V2 encoding and of its compressed wrapper.
-const COOKIE: u32 = 0x1c84_9313;
-const COMPRESSED_COOKIE: u32 = 0x1c84_9314;
+/// The size of the header of HdrHistogram's V2 encoding. Its second field is the size of the counts that follow.
+const HEADER_BYTES: usize = 40;
 /// More than the uncompressed size of any histogram with this range and precision.
 const MAX_ENCODED_BYTES: u64 = 1 << 20;
+/// The longest encoding of one count, with seven bits in each byte. The sum of all such counts fits into 63 bits.
+const MAX_COUNT_BYTES: usize = 7;
 
 /// A histogram of latencies in nanoseconds.
 #[derive(Clone)]
@@ -102,40 +100,32 @@ impl Latencies {
 
     /// Returns the compressed V2 encoding in base64, as in an interval log.
     pub(crate) fn encode(&self) -> String {
-        let (mut counts, mut zeros) = (Vec::new(), 0);
-        for count in self.0.iter_all().map(|value| value.count_at_value()) {
-            if count == 0 {
-                zeros += 1;
-                continue;
-            }
-            // ZigZag encoding. A negative number stands for a run of empty buckets.
-            if zeros > 0 {
-                put_varint(&mut counts, std::mem::take(&mut zeros) * 2 - 1);
-            }
-            put_varint(&mut counts, count * 2);
-        }
-        let (plain, mut compressed) = ([header(counts.len()), counts].concat(), Vec::new());
-        ZlibEncoder::new(&plain[..], flate2::Compression::default())
-            .read_to_end(&mut compressed)
-            .expect("memory is readable");
-        BASE64_STANDARD.encode(
-            [&COMPRESSED_COOKIE.to_be_bytes(), &(compressed.len() as u32).to_be_bytes(), &compressed[..]].concat(),
-        )
+        let mut bytes = Vec::new();
+        V2DeflateSerializer::new().serialize(&self.0, &mut bytes).expect("each count fits into 63 bits");
+        BASE64_STANDARD.encode(bytes)
     }
 
-    /// Reverses [`Latencies::encode`]. Returns `None` for any other input.
+    /// Reverses [`Latencies::encode`]. Returns `None` if `text` is corrupt, or has another range or precision.
+    ///
+    /// A saved result is untrusted. The library allocates as much as the header asks for, and accepts counts whose sum
+    /// overflows, so this function inflates the bytes and checks them first.
     fn decode(text: &str) -> Option<Latencies> {
-        let (wrapped, mut plain) = (BASE64_STANDARD.decode(text).ok()?, Vec::new());
+        let wrapped = BASE64_STANDARD.decode(text).ok()?;
+        let mut plain = Vec::new();
         ZlibDecoder::new(wrapped.get(8..)?).take(MAX_ENCODED_BYTES).read_to_end(&mut plain).ok()?;
-        let mut counts = plain.strip_prefix(&header(plain.len().checked_sub(header(0).len())?)[..])?;
-        let (empty, mut latencies) = <(Latencies, Latencies)>::default();
-        let mut buckets = empty.0.iter_all();
-        while !counts.is_empty() {
-            match take_varint(&mut counts)? {
-                zeros if zeros % 2 == 1 => _ = buckets.nth(zeros as usize / 2)?,
-                count => latencies.record(buckets.next()?.value_iterated_to(), count / 2),
-            }
+        let (header, counts) = plain.split_at_checked(HEADER_BYTES)?;
+        let mut latencies = Latencies::default();
+        // The expected header is that of an empty histogram, except for the size.
+        let mut expected = Vec::new();
+        V2Serializer::new().serialize(&latencies.0, &mut expected).ok()?;
+        expected[4..8].copy_from_slice(&(counts.len() as u32).to_be_bytes());
+        let has_long_count = counts.windows(MAX_COUNT_BYTES).any(|bytes| bytes.iter().all(|byte| byte & 0x80 != 0));
+        if !expected.starts_with(header) || has_long_count {
+            return None;
         }
+        let saved: Histogram<u64> = serialization::Deserializer::new().deserialize(&mut &plain[..]).ok()?;
+        // Recording clamps the values, on which the charts rely.
+        saved.iter_recorded().for_each(|value| latencies.record(value.value_iterated_to(), value.count_at_value()));
         Some(latencies)
     }
 
@@ -161,31 +151,6 @@ impl Latencies {
         let _ = writeln!(text, "#[Buckets = {:12}, SubBuckets     = {:12}]", self.0.buckets(), 2048);
         text
     }
-}
-
-fn header(counts_bytes: usize) -> Vec<u8> {
-    let mut header = Vec::new();
-    let (index_offset, conversion_ratio) = (0, 1.0);
-    [COOKIE, counts_bytes as u32, index_offset, DIGITS.into()].into_iter().for_each(|field| header.put_u32(field));
-    header.put_u64(LOWEST_NS);
-    header.put_u64(HIGHEST_NS);
-    header.put_f64(conversion_ratio);
-    header
-}
-
-fn put_varint(bytes: &mut Vec<u8>, mut value: u64) {
-    while value >= 0x80 {
-        bytes.push(value as u8 | 0x80);
-        value >>= 7;
-    }
-    bytes.push(value as u8);
-}
-
-fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
-    let len = bytes.iter().take(7).position(|byte| byte & 0x80 == 0)? + 1;
-    let value = bytes[..len].iter().rfold(0, |value, byte| value << 7 | u64::from(byte & 0x7f));
-    bytes.advance(len);
-    Some(value)
 }
 
 impl Serialize for Latencies {
@@ -227,6 +192,9 @@ impl Summary {
 
 #[cfg(test)]
 mod tests {
+    use flate2::Compression;
+    use flate2::read::ZlibEncoder;
+
     use super::*;
 
     fn evenly(n: u64) -> Latencies {
@@ -260,6 +228,47 @@ mod tests {
         assert!(text.starts_with("HISTF") && latencies.len() == 5301);
         assert!(Latencies::decode(&text).unwrap().0 == latencies.0);
         assert!(Latencies::decode(&text[..40]).is_none());
+    }
+
+    /// Returns the saved form of a histogram with one sample, after `change` has edited its uncompressed bytes.
+    fn edited(change: impl FnOnce(&mut Vec<u8>)) -> String {
+        let mut plain = Vec::new();
+        V2Serializer::new().serialize(&evenly(1).0, &mut plain).unwrap();
+        change(&mut plain);
+        let mut wrapped = vec![0; 8];
+        ZlibEncoder::new(&plain[..], Compression::fast()).read_to_end(&mut wrapped).unwrap();
+        BASE64_STANDARD.encode(wrapped)
+    }
+
+    fn with_counts(counts: &[u8]) -> String {
+        edited(|plain| {
+            plain.splice(HEADER_BYTES.., counts.iter().copied());
+            plain[4..8].copy_from_slice(&(counts.len() as u32).to_be_bytes());
+        })
+    }
+
+    #[test]
+    fn a_forged_histogram_is_rejected() {
+        assert_eq!(Latencies::decode(&edited(|_| {})).unwrap().len(), 1);
+        for (flaw, text) in [
+            ("a size of 4 GiB", edited(|plain| plain[4..8].fill(0xff))),
+            ("another precision", edited(|plain| plain[15] = 5)),
+            ("another range", edited(|plain| plain[24] = 0x7f)),
+            ("half a header", edited(|plain| plain.truncate(20))),
+            ("a huge count", with_counts(&[0xfe; 9])),
+            ("a huge run of empty buckets", with_counts(&[0xff; 9])),
+            ("half a count", with_counts(&[0x80])),
+            ("too many buckets", with_counts(&[2; 100_000])),
+            ("too many bytes", with_counts(&vec![0; 2 * MAX_ENCODED_BYTES as usize])),
+        ] {
+            assert!(Latencies::decode(&text).is_none(), "{flaw}");
+        }
+    }
+
+    #[test]
+    fn a_saved_latency_of_zero_is_clamped() {
+        let latencies = Latencies::decode(&with_counts(&[2])).unwrap();
+        assert!(latencies.percentile_ms(0.0).unwrap() > 0.0);
     }
 
     #[test]

@@ -382,6 +382,24 @@ fn a_wrong_advertised_address_is_named_at_once() {
     lab.assert_rejected(RUN, "advertised address");
 }
 
+/// A merge computes the percentiles from the histograms, so a run and its copy have the percentiles of that run.
+#[test]
+fn a_saved_result_of_0_3_0_opens_with_all_its_samples() {
+    let lab = Lab::new(State::default());
+    let mut saved: Value = serde_json::from_str(include_str!("result-0.3.0.json")).unwrap();
+    lab.write("a", &saved.to_string());
+    saved["ids"] = json!(["copy"]);
+    lab.write("b", &saved.to_string());
+    let merged = lab.run("merge a b --json result.json", 0);
+    for latency in ["latency", "end_to_end", "scheduling_delay"] {
+        let doubled = buckets(&saved[latency]).into_iter().map(|(bucket, count)| (bucket, 2 * count));
+        assert_eq!(buckets(&merged[latency]), BTreeMap::from_iter(doubled), "{latency}");
+        for figure in ["p50_ms", "p99_ms", "max_ms"] {
+            assert_eq!(merged[latency][figure], saved[latency][figure], "{latency} {figure}");
+        }
+    }
+}
+
 /// Returns the number of samples at each value of a result's latency histogram, from HdrHistogram's V2 encoding.
 fn buckets(latency: &Value) -> BTreeMap<u64, u64> {
     let wrapped = BASE64_STANDARD.decode(latency["histogram"].as_str().unwrap()).unwrap();
@@ -392,6 +410,7 @@ fn buckets(latency: &Value) -> BTreeMap<u64, u64> {
     for varint in plain[40..].split_inclusive(|byte| byte & 0x80 == 0) {
         match varint.iter().rfold(0, |value, byte| value << 7 | u64::from(byte & 0x7f)) {
             zeros if zeros % 2 == 1 => bucket += zeros / 2,
+            0 => {}
             count => _ = counts.insert(bucket, count / 2),
         }
         bucket += 1;

@@ -24,8 +24,8 @@ mod validator;
 
 use std::sync::OnceLock;
 
-use self::document::{Json, Numbers};
 use self::graph::Graph;
+use crate::tree::{Json, Layout};
 use crate::{Error, Incompatibility, MAX_DECODED_BYTES, Schema, Source};
 
 /// A JSON schema whose references are resolved. Without a known `$schema`, it follows draft 7.
@@ -39,22 +39,23 @@ pub struct JsonSchema {
 
 impl Schema for JsonSchema {
     fn parse(source: &Source) -> Result<Self, Error> {
-        let document = Json::parse(&source.text, "the schema")?;
+        let document = document::parse(&source.text, "the schema")?;
         let mut references = Vec::new();
         for reference in &source.references {
             let description = format!("the reference {:?}", reference.name);
-            references.push((reference.name.as_str(), Json::parse(&reference.text, &description)?));
+            references.push((reference.name.as_str(), document::parse(&reference.text, &description)?));
         }
         let graph = translate::translate(&resources::Resources::new(&document, &references))?;
         Ok(Self { document, graph, validator: OnceLock::new() })
     }
 
     fn text(&self, normalize: bool) -> String {
-        self.document.print(normalize, Numbers::AsWritten)
+        Layout::as_written(normalize).print(&self.document)
     }
 
     fn identity(&self, normalize: bool) -> Vec<u8> {
-        self.document.print(normalize, Numbers::Canonical).into_bytes()
+        let layout = Layout { sorts_keys: normalize, spell_number: |digits| document::decimal(digits).to_string() };
+        layout.print(&self.document).into_bytes()
     }
 
     fn incompatibilities(&self, writer: &Self) -> Vec<Incompatibility> {
@@ -75,7 +76,7 @@ impl Schema for JsonSchema {
 
     fn encode(&self, json: &str, _message: Option<&str>) -> Result<Vec<u8>, Error> {
         // Printing drops all but the last value of a repeated key, so a record has no value that was not validated.
-        let compact = Json::parse(json, "the value")?.print(false, Numbers::AsWritten);
+        let compact = Layout::as_written(false).print(&document::parse(json, "the value")?);
         let validator = self.validator.get_or_init(|| validator::build(&self.graph));
         validator::validate(validator.as_ref().map_err(Error::clone)?, &compact)?;
         Ok(compact.into_bytes())

@@ -8,6 +8,7 @@ pub mod avro;
 pub mod job;
 pub mod json;
 pub mod protobuf;
+mod tree;
 
 use std::collections::BTreeSet;
 

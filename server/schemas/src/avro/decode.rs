@@ -6,7 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 
 use super::binary::too_deep;
 use super::graph::{Graph, Kind, NodeId};
-use super::json::{push_key, push_separator, push_string};
+use crate::tree::{push_key, push_separator, push_string};
 use crate::{Error, MAX_DECODED_BYTES, MAX_DEPTH};
 
 pub(super) fn to_json(graph: &Graph, value: &Value) -> Result<String, Error> {

@@ -6,15 +6,16 @@ use base64::engine::general_purpose::STANDARD;
 
 use super::binary::{MAX_VALUE_MEMORY, record, too_deep, too_large};
 use super::graph::{Field, Graph, Kind, Node, NodeId, Record};
-use super::json::Json;
+use super::json;
 use super::logical::Logical;
+use crate::tree::{Json, Member};
 use crate::{Error, MAX_DEPTH};
 
 /// The memory that is counted for each value, in addition to its text.
 const BYTES_PER_VALUE: usize = 56;
 
 pub(super) fn from_json(graph: &Graph, text: &str) -> Result<Value, Error> {
-    let json = Json::parse(text).map_err(Error)?;
+    let json = json::parse(text).map_err(Error)?;
     let mut converter = Converter { graph, spent: 0, is_in_default: false };
     converter.value(graph.root, &json, 0).map_err(|mismatch| {
         let path: String = mismatch.path.into_iter().rev().collect();
@@ -74,7 +75,7 @@ impl Converter<'_> {
                 items.iter().enumerate().map(convert).collect::<Result<_, _>>().map(Value::Array)
             }
             (Kind::Map(value_type), Json::Object(members)) => {
-                let convert = |(key, value): &(String, Json)| {
+                let convert = |(key, value): &Member| {
                     self.spend(2 * BYTES_PER_VALUE + key.len())?;
                     let value = self.value(*value_type, value, depth + 1);
                     let value = value.map_err(|mismatch| mismatch.within(format!("[\"{key:.60}\"]")))?;
@@ -90,7 +91,7 @@ impl Converter<'_> {
         let integer = || json.as_number().or_else(|| node.logical?.parse_integer(json.as_str()?));
         Some(match (&node.kind, json) {
             (Kind::Null, Json::Null) => Value::Null,
-            (Kind::Boolean, Json::Bool(value)) => Value::Boolean(*value),
+            (Kind::Boolean, Json::Boolean(value)) => Value::Boolean(*value),
             (Kind::Int, _) => Value::Int(i32::try_from(integer()?).ok()?),
             (Kind::Long, _) => Value::Long(integer()?),
             (Kind::Float, _) => Value::Float(self.float(json)?),
@@ -125,7 +126,7 @@ impl Converter<'_> {
         }
     }
 
-    fn record(&mut self, schema: &Record, members: &[(String, Json)], depth: usize) -> Result<Value, Mismatch> {
+    fn record(&mut self, schema: &Record, members: &[Member], depth: usize) -> Result<Value, Mismatch> {
         self.spend(size_of::<usize>() * (schema.fields.len() + members.len()))?;
         let mut given = vec![None; schema.fields.len()];
         for (key, value) in members {
@@ -203,7 +204,7 @@ impl Converter<'_> {
 /// Returns `None` if the branch cannot hold this kind of JSON.
 fn rank(node: &Node, json: &Json) -> Option<u8> {
     match (&node.kind, json) {
-        (Kind::Null, Json::Null) | (Kind::Boolean, Json::Bool(_)) | (Kind::Array(_), Json::Array(_)) => Some(1),
+        (Kind::Null, Json::Null) | (Kind::Boolean, Json::Boolean(_)) | (Kind::Array(_), Json::Array(_)) => Some(1),
         (Kind::Int | Kind::Long, Json::Number(_)) => {
             let text = node.logical.and_then(|logical| logical.format_integer(json.as_number()?));
             Some(if text.is_none() { 1 } else { 2 })

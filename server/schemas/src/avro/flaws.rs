@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::graph::{Field, Graph, Kind, NodeId, split_name};
-use super::json::Json;
+use crate::tree::Json;
 
 const MAX_FLAWS: usize = 1_000;
 
@@ -77,7 +77,7 @@ impl Search<'_> {
         let graph = self.graph;
         match (&graph[id].kind, value) {
             (Kind::Null, Json::Null)
-            | (Kind::Boolean, Json::Bool(_))
+            | (Kind::Boolean, Json::Boolean(_))
             | (Kind::Float | Kind::Double, Json::Number(_))
             | (Kind::String | Kind::Bytes | Kind::Fixed(_) | Kind::Enum(_), Json::String(_)) => true,
             (Kind::Int, _) => value.as_number::<i32>().is_some(),

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::ops::Index;
 
-use super::json::{Json, Members};
 use super::logical::Logical;
+use crate::tree::{Json, Member};
 
 /// An index into [`Graph::nodes`].
 pub(super) type NodeId = usize;
@@ -35,7 +35,7 @@ pub(super) struct Node {
     /// Present for a record, an enum and a fixed.
     pub(super) named: Option<Named>,
     /// The attributes that the specification does not reserve, including those of a logical type.
-    pub(super) properties: Members,
+    pub(super) properties: Vec<Member>,
     pub(super) logical: Option<Logical>,
 }
 
@@ -133,7 +133,7 @@ pub(super) struct Field {
     pub(super) order: Option<&'static str>,
     /// Without duplicates.
     pub(super) aliases: Vec<String>,
-    pub(super) properties: Members,
+    pub(super) properties: Vec<Member>,
 }
 
 #[derive(Debug)]

@@ -5,7 +5,7 @@ use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, SecondsFormat, Timel
 use num_bigint::{BigInt, Sign};
 
 use super::graph::Kind;
-use super::json::Json;
+use crate::tree::Json;
 
 /// Converting a decimal takes quadratic time, so its length is limited.
 const MAX_DECIMAL_DIGITS: usize = 1_000;

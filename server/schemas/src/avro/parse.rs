@@ -1,14 +1,16 @@
 //! Builds the graph of a schema by the rules of Avro's Java parser.
 //!
 //! Defaults, aliases and namespaces are not validated here, because registries hold schemas with invalid ones.
-//! [`super::flaws`] has the further rules for a new schema.
+//! [`super::flaws`] has the further rules for a new schema. An optional attribute that should be a string counts as
+//! absent if it has another type.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::graph::{Enum, Field, Graph, Kind, Named, Node, NodeId, Record, full_name, split_name};
-use super::json::{Json, Members};
+use super::json;
 use super::logical::Logical;
 use super::print::{canonical_default, canonical_members};
+use crate::tree::{Json, Member};
 use crate::{Error, MAX_DEPTH, Source};
 
 /// Every type holds a copy of its namespace, so a long namespace would multiply the memory of a schema.
@@ -35,7 +37,7 @@ pub(super) fn parse(source: &Source) -> Result<Graph, Error> {
 type Definitions<'a> = BTreeMap<String, &'a Json>;
 
 fn collect_definitions<'a>(json: &'a Json, namespace: &str, found: &mut Definitions<'a>) {
-    match (json, optional_string(json, "type")) {
+    match (json, json.get_str("type")) {
         (Json::Array(branches), _) => branches.iter().for_each(|it| collect_definitions(it, namespace, found)),
         (_, Some("array")) => json.get("items").into_iter().for_each(|it| collect_definitions(it, namespace, found)),
         (_, Some("map")) => json.get("values").into_iter().for_each(|it| collect_definitions(it, namespace, found)),
@@ -63,7 +65,7 @@ struct Parser<'a> {
 
 impl Parser<'_> {
     fn document(graph: &mut Graph, text: &str) -> Result<NodeId, String> {
-        let json = Json::parse(text)?;
+        let json = json::parse(text)?;
         let mut definitions = Definitions::new();
         collect_definitions(&json, "", &mut definitions);
         let mut parser = Parser { graph, definitions, begun: BTreeMap::new(), open_records: Vec::new(), field: None };
@@ -184,7 +186,7 @@ impl Parser<'_> {
         let field = Field {
             name: name.to_owned(),
             node,
-            doc: optional_string(json, "doc").map(str::to_owned),
+            doc: json.get_str("doc").map(str::to_owned),
             default: json.get("default").cloned(),
             order: order(json)?,
             aliases: aliases(json, str::to_owned)?,
@@ -244,12 +246,7 @@ fn required_strings<'a>(json: &'a Json, key: &str) -> Result<Vec<&'a str>, Strin
     required_array(json, key)?.iter().map(|item| item.as_str().ok_or_else(|| error(item))).collect()
 }
 
-/// A value that is not a string counts as absent, as in Java.
-fn optional_string<'a>(json: &'a Json, key: &str) -> Option<&'a str> {
-    json.get(key)?.as_str()
-}
-
-fn properties(json: &Json, attributes: &[&str]) -> Members {
+fn properties(json: &Json, attributes: &[&str]) -> Vec<Member> {
     json.members().iter().filter(|(key, _)| !attributes.contains(&key.as_str())).cloned().collect()
 }
 
@@ -270,7 +267,7 @@ fn check_length(name: &str) -> Result<(), String> {
 }
 
 fn named(json: &Json, enclosing_namespace: &str) -> Result<Named, String> {
-    let namespace = optional_string(json, "namespace").unwrap_or(enclosing_namespace);
+    let namespace = json.get_str("namespace").unwrap_or(enclosing_namespace);
     let name = full_name(required_string(json, "name")?, namespace);
     let (namespace, simple) = split_name(&name);
     check_name(simple)?;
@@ -279,7 +276,7 @@ fn named(json: &Json, enclosing_namespace: &str) -> Result<Named, String> {
         return Err(format!("a type must not be named {name}, which is a primitive type"));
     }
     let aliases = aliases(json, |alias| full_name(alias, namespace))?;
-    Ok(Named { name, aliases, doc: optional_string(json, "doc").map(str::to_owned) })
+    Ok(Named { name, aliases, doc: json.get_str("doc").map(str::to_owned) })
 }
 
 fn aliases(json: &Json, qualify: impl Fn(&str) -> String) -> Result<Vec<String>, String> {
@@ -315,7 +312,7 @@ fn symbols(json: &Json) -> Result<Enum, String> {
             return Err(format!("the symbol {symbol} occurs twice"));
         }
     }
-    match optional_string(json, "default") {
+    match json.get_str("default") {
         Some(default) if !positions.contains_key(default) => {
             Err(format!("the default \"{default:.100}\" is not one of the symbols"))
         }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use super::graph::{Field, Graph, Kind, Named, Node, NodeId, full_name, split_name};
-use super::json::{Json, push_key, push_separator, push_string};
+use crate::tree::{Json, Layout, Member, push_key, push_separator, push_string};
 use crate::{Error, MAX_DEPTH};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -17,7 +17,18 @@ pub(super) enum Style {
     Identity { sorts_aliases: bool },
 }
 
-const CANONICAL: Style = Style::Identity { sorts_aliases: true };
+impl Style {
+    /// The layout of properties and defaults.
+    fn layout(self) -> Layout {
+        match self {
+            Style::Original => Layout::as_written(false),
+            Style::Normalized => Layout::as_written(true),
+            Style::Identity { .. } => CANONICAL,
+        }
+    }
+}
+
+const CANONICAL: Layout = Layout { sorts_keys: true, spell_number: canonical_number };
 
 pub(super) fn print(graph: &Graph, style: Style) -> String {
     Printer::run(graph, style, matches!(style, Style::Identity { .. })).out
@@ -33,22 +44,18 @@ pub(super) fn resolved(graph: &Graph) -> Result<String, Error> {
 }
 
 /// Returns a text that is equal for equal sets of properties.
-pub(super) fn canonical_members(members: &[(String, Json)]) -> String {
+pub(super) fn canonical_members(members: &[Member]) -> String {
     let mut out = String::new();
-    push_members(&mut out, members, CANONICAL);
+    CANONICAL.push_members(&mut out, members);
     out
 }
 
 /// Returns a text that is equal for equal defaults. Java reprints the default `"1.5"` of a `double` as a number.
 pub(super) fn canonical_default(graph: &Graph, field: &Field) -> Option<String> {
-    let mut out = String::new();
-    match (&graph[field.node].kind, field.default.as_ref()?) {
-        (Kind::Float | Kind::Double, Json::String(text)) if text.parse::<f64>().is_ok() => {
-            out = canonical_number(text);
-        }
-        (_, default) => push_json(&mut out, default, CANONICAL),
-    }
-    Some(out)
+    Some(match (&graph[field.node].kind, field.default.as_ref()?) {
+        (Kind::Float | Kind::Double, Json::String(text)) if text.parse::<f64>().is_ok() => canonical_number(text),
+        (_, default) => CANONICAL.print(default),
+    })
 }
 
 /// Other registries keep an integer exactly, and pass any other number through a `double`: `1.50` becomes `1.5`.
@@ -58,40 +65,6 @@ fn canonical_number(digits: &str) -> String {
         Ok(number) if number.fract() == 0.0 && number.abs() < 1e15 => (number as i64).to_string(),
         Ok(number) if !is_integer => format!("{number:e}"),
         _ => digits.to_owned(),
-    }
-}
-
-fn push_json(out: &mut String, json: &Json, style: Style) {
-    match json {
-        Json::Null => out.push_str("null"),
-        Json::Bool(value) => out.push_str(if *value { "true" } else { "false" }),
-        Json::Number(digits) if matches!(style, Style::Identity { .. }) => out.push_str(&canonical_number(digits)),
-        Json::Number(digits) => out.push_str(digits),
-        Json::String(text) => push_string(out, text),
-        Json::Array(items) => {
-            out.push('[');
-            for item in items {
-                push_separator(out);
-                push_json(out, item, style);
-            }
-            out.push(']');
-        }
-        Json::Object(members) => {
-            out.push('{');
-            push_members(out, members, style);
-            out.push('}');
-        }
-    }
-}
-
-fn push_members(out: &mut String, members: &[(String, Json)], style: Style) {
-    let mut members: Vec<_> = members.iter().collect();
-    if style != Style::Original {
-        members.sort_by_key(|(key, _)| key);
-    }
-    for (key, value) in members {
-        push_key(out, key);
-        push_json(out, value, style);
     }
 }
 
@@ -188,7 +161,7 @@ impl<'a> Printer<'a> {
             Kind::Fixed(size) => self.out.push_str(&format!(",\"size\":{size}")),
             _ => {}
         }
-        push_members(&mut self.out, &node.properties, self.style);
+        self.style.layout().push_members(&mut self.out, &node.properties);
         let relative = |alias: &String| match split_name(alias) {
             (alias_namespace, simple) if alias_namespace == namespace => simple.to_owned(),
             (alias_namespace, simple) => format!("{alias_namespace}.{simple}"),
@@ -206,7 +179,7 @@ impl<'a> Printer<'a> {
             push_key(&mut self.out, "default");
             match self.style {
                 Style::Identity { .. } => self.out.extend(canonical_default(self.graph, field)),
-                style => push_json(&mut self.out, default, style),
+                style => style.layout().push(&mut self.out, default),
             }
         }
         self.attribute("order", field.order);
@@ -219,8 +192,8 @@ impl<'a> Printer<'a> {
         self.attribute(key, Some(value));
     }
 
-    fn end_object(&mut self, properties: &[(String, Json)]) {
-        push_members(&mut self.out, properties, self.style);
+    fn end_object(&mut self, properties: &[Member]) {
+        self.style.layout().push_members(&mut self.out, properties);
         self.out.push('}');
     }
 

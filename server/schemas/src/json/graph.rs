@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use super::decimal::Decimal;
-use super::document::quote;
 use super::validator::Pattern;
+use crate::tree::quote;
 
 /// The index of a node.
 pub(super) type NodeId = usize;

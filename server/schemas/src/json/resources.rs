@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use jsonschema::Draft;
 
-use super::document::Json;
+use crate::tree::Json;
 
 /// A document, or a subschema with its own `$id`.
 pub(super) struct Resource<'a> {
@@ -98,11 +98,11 @@ impl<'a> Resources<'a> {
         if let Some(anchor) = json.get_str("$dynamicAnchor") {
             resource.dynamic_anchors.entry(anchor).or_insert(json);
         }
-        for (key, value) in json.members() {
+        for (key, value) in json.sorted_members() {
             match key {
                 "const" | "default" | "enum" | "examples" => {}
                 "$defs" | "definitions" | "dependencies" | "dependentSchemas" | "patternProperties" | "properties" => {
-                    value.members().into_iter().for_each(|(_, schema)| self.scan(schema, index));
+                    value.sorted_members().into_iter().for_each(|(_, schema)| self.scan(schema, index));
                 }
                 _ => self.scan(value, index),
             }

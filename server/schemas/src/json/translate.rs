@@ -8,11 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use jsonschema::Draft;
 
 use super::decimal::Decimal;
-use super::document::Json;
+use super::document::decimal;
 use super::graph::{ANYTHING, Counted, Graph, Keyword, Kind, NOTHING, Node, NodeId, Scalar, Side};
 use super::resources::{Located, Resources};
 use super::validator::Pattern;
 use crate::Error;
+use crate::tree::Json;
 
 /// Bounds the graph, in which `$dynamicRef` can cause many copies of one subschema.
 const MAX_NODES: usize = 500_000;
@@ -69,14 +70,7 @@ impl<'a> Translator<'a> {
     }
 
     fn invalid_at(&self, place: Located<'a>, expected: &str) -> Error {
-        let found = match place.json {
-            Json::Null => "null".to_owned(),
-            Json::Boolean(value) => value.to_string(),
-            Json::Number(spelling, _) => format!("{spelling:.100}"),
-            Json::String(text) => format!("\"{text:.100}\""),
-            Json::Array(_) => "an array".to_owned(),
-            Json::Object(_) => "an object".to_owned(),
-        };
+        let found = place.json.describe_within(100);
         Error(format!("the schema has {found} at {}; expected {expected}", self.resources.describe(place)))
     }
 
@@ -137,13 +131,13 @@ impl<'a> Translator<'a> {
     }
 
     fn number(&self, json: &'a Json) -> Result<Decimal, Error> {
-        if let Json::Number(_, value) = json { Ok(value.clone()) } else { Err(self.invalid(json, "a number")) }
+        if let Json::Number(digits) = json { Ok(decimal(digits)) } else { Err(self.invalid(json, "a number")) }
     }
 
     fn members(&self, keyword: &str) -> Result<Vec<(&'a str, &'a Json)>, Error> {
         match self.get(keyword) {
             None => Ok(Vec::new()),
-            Some(json @ Json::Object(_)) => Ok(json.members()),
+            Some(json @ Json::Object(_)) => Ok(json.sorted_members()),
             Some(json) => Err(self.invalid(json, "an object")),
         }
     }
@@ -240,16 +234,17 @@ impl<'a> Translator<'a> {
             match value {
                 Json::Null => scalars.extend([Scalar::Null]),
                 Json::Boolean(value) => scalars.extend([Scalar::Boolean(*value)]),
-                Json::Number(_, number) => scalars.extend([Scalar::Number(number.clone())]),
+                Json::Number(digits) => scalars.extend([Scalar::Number(decimal(digits))]),
                 Json::String(text) => scalars.extend([Scalar::String(text.clone())]),
                 Json::Array(items) => {
                     let keyword = Keyword::Items { prefix: items.len() };
                     branches.push(self.compound(Kind::Array, Counted::Items, keyword, items.iter().collect()));
                 }
-                Json::Object(members) => {
-                    let keyword =
-                        Keyword::Properties { names: members.keys().cloned().collect(), patterns: Vec::new() };
-                    let parts = members.values().map(|(_, value)| value).collect();
+                Json::Object(_) => {
+                    let members = value.sorted_members();
+                    let names = members.iter().map(|(key, _)| (*key).to_owned()).collect();
+                    let keyword = Keyword::Properties { names, patterns: Vec::new() };
+                    let parts = members.into_iter().map(|(_, value)| value).collect();
                     branches.push(self.compound(Kind::Object, Counted::Properties, keyword, parts));
                 }
             }

@@ -392,7 +392,7 @@ fn needed_packages(package: &str) -> BTreeSet<String> {
 #[test]
 fn crates_depend_only_on_what_they_may_know() {
     let allowed: [(&str, &[&str]); 6] = [
-        ("loadgen", &["engine/client", "engine/credentials", "engine/runtime", "engine/wire"]),
+        ("loadgen", &["engine/client", "engine/credentials", "engine/runtime", "engine/units", "engine/wire"]),
         ("engine/metadata", &["engine/runtime", "engine/wire"]),
         ("engine/coordinator", &["engine/runtime", "engine/wire"]),
         ("engine/control", &["engine/metadata", "engine/runtime", "engine/wire"]),

@@ -9,7 +9,7 @@ use serde::Serialize;
 use crate::load::schedule::Arrival;
 use crate::security::SecurityArgs;
 use crate::thresholds::Threshold;
-use crate::units::{IndexList, parse_positive_seconds, parse_rate, parse_seconds, parse_size, parse_time};
+use crate::values::{IndexList, parse_positive_seconds, parse_rate, parse_seconds, parse_size, parse_time};
 use crate::workload::{Acks, Compression, Payload};
 
 const EXAMPLES: &str = "Examples:

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-use crate::units::IndexList;
+use crate::values::IndexList;
 
 /// Clock ticks per second in `/proc/PID/stat` (USER_HZ, fixed by the Linux ABI).
 const TICKS_PER_SECOND: f64 = 100.0;

@@ -12,10 +12,10 @@ mod interference;
 use std::collections::BTreeMap;
 
 use engine_runtime::limits::advised_journal_iops;
+use units::{count, decimal_size, percent, significant, whole};
 
 use crate::failure::Cause;
 use crate::result::{ClusterLoad, CoreLoad, DiskLoad, Limit, Measurements, Resource, Setup};
-use crate::units::{bytes, count, number, percent, plural};
 use interference::{STARVED, cpu_busy_with_run, lost_cpu, slow_replica};
 
 /// A CPU, disk or link that is busy for this share of the time is saturated.
@@ -79,7 +79,7 @@ fn find(measured: &Measurements, has_producers: bool) -> Limit {
     }
     let overview = overview(measured);
     if let Some(rate) = measured.offered_records_per_s.filter(|_| measured.keeps_up()) {
-        let evidence = format!("The cluster kept up with {} records/s. {overview}", count(rate));
+        let evidence = format!("The cluster kept up with {} records/s. {overview}", whole(rate));
         let delay =
             |it: &ClusterLoad| disk_at_iops_limit(it).or_else(|| lost_cpu(it, 0.0)).or_else(|| slow_replica(it));
         if let Some(found) = measured.cluster.as_ref().and_then(delay) {
@@ -90,7 +90,8 @@ fn find(measured: &Measurements, has_producers: bool) -> Limit {
     }
     let cluster = measured.cluster.as_ref();
     if let Some(cluster) = cluster.filter(|cluster| cluster.throttled_connections >= 0.25) {
-        let evidence = format!("On average, quotas held back {} connections.", number(cluster.throttled_connections));
+        let evidence =
+            format!("On average, quotas held back {} connections.", significant(cluster.throttled_connections));
         return limit(Resource::Quota, evidence, "List the quotas with `corelog quota list`.");
     }
     let cpus = cluster.map(busy_cpus).unwrap_or_default();
@@ -172,7 +173,7 @@ fn saturated_cores(cpus: &[(f64, &CoreLoad)]) -> Option<Limit> {
     let sum: f64 = cpus.iter().map(|(busy, _)| busy).sum();
     let mean = sum / cpus.len() as f64;
     if mean >= ALL_CORES_MEAN {
-        let mut evidence = format!("The load kept {} {} busy.", plural(cpus.len(), "broker CPU"), percent(mean));
+        let mut evidence = format!("The load kept {} {} busy.", count(cpus.len(), "broker CPU"), percent(mean));
         if busiest.busy < ALL_CORES_MEAN {
             evidence += &format!(
                 " {} used {} of its CPU, which also ran other threads and the kernel's I/O.",
@@ -217,8 +218,8 @@ fn disk_at_iops_limit(cluster: &ClusterLoad) -> Option<Limit> {
         "The disk of {} on broker {} was at its IOPS limit of {} writes/s, so a durable write took {} ms.",
         disk.path,
         disk.broker,
-        count(iops),
-        number(disk.write_ms)
+        whole(iops),
+        significant(disk.write_ms)
     );
     let journal_iops = advised_journal_iops(iops as u64);
     let next = format!("Restart the broker with the flags that `corelog tune --journal-iops {journal_iops}` prints.");
@@ -235,10 +236,10 @@ fn saturated_disk(cluster: &ClusterLoad) -> Option<Limit> {
         "The disk of {} on broker {} wrote {} MB/s. Its durable writes had {} and took {} ms on average, with {} in flight.",
         disk.path,
         disk.broker,
-        number(disk.mb_per_s),
-        bytes(disk.write_bytes as u64),
-        number(disk.write_ms),
-        number(disk.writes_in_flight),
+        significant(disk.mb_per_s),
+        decimal_size(disk.write_bytes as u64),
+        significant(disk.write_ms),
+        significant(disk.writes_in_flight),
     );
     Some(limit(
         Resource::Disk,
@@ -256,7 +257,7 @@ fn saturated_link(measured: &Measurements) -> Option<Limit> {
     let evidence = format!(
         "The interface {} carried {} MB/s, {} of its speed.",
         link.interface,
-        number(link.mb_per_s),
+        significant(link.mb_per_s),
         percent(link.share())
     );
     Some(limit(Resource::Network, evidence, NETWORK_REMEDY))
@@ -278,26 +279,29 @@ fn explain_latency(measured: &Measurements, cluster: &ClusterLoad, overview: &st
     let write_ms = cluster.disks.iter().map(|disk| disk.write_ms).fold(0.0, f64::max);
     let times = format!(
         "A request took {} ms, {} ms of them in the broker.",
-        number(total_ms),
-        number(inside_ms.min(total_ms))
+        significant(total_ms),
+        significant(inside_ms.min(total_ms))
     );
     if outside_ms > inside_ms && outside_ms > UNQUEUED_STEPS * cluster.round_trip_ms + SLACK_MS {
-        let evidence = format!("{times} An idle round trip takes {} ms. {overview}", number(cluster.round_trip_ms));
+        let evidence =
+            format!("{times} An idle round trip takes {} ms. {overview}", significant(cluster.round_trip_ms));
         return match cluster.cores.iter().all(|core| core.host.is_loopback()) {
             true => limit(Resource::Unknown, evidence, "Look for other processes that use this machine's CPUs."),
             false => limit(Resource::Network, evidence, NETWORK_REMEDY),
         };
     }
     if inside_ms > UNQUEUED_STEPS * write_ms + SLACK_MS {
-        let evidence = format!("{times} A durable write took only {} ms. {overview}", number(write_ms));
+        let evidence = format!("{times} A durable write took only {} ms. {overview}", significant(write_ms));
         let next = match cluster.commit_waits.is_empty() {
             true => "Look at the time of each request stage in the console.",
             false => "Look at the replication lag and the network between the brokers.",
         };
         return limit(Resource::Unknown, evidence, next);
     }
-    let evidence =
-        format!("Nothing was saturated, with {} requests in flight on average. {times} {overview}", number(in_flight));
+    let evidence = format!(
+        "Nothing was saturated, with {} requests in flight on average. {times} {overview}",
+        significant(in_flight)
+    );
     limit(Resource::InFlight, evidence, "Raise producersPerTopic, maxInFlight or batchSize with --set.")
 }
 
@@ -308,7 +312,7 @@ pub(crate) fn too_short(measured: &Measurements) -> Option<String> {
     (seconds < MIN_MEASURED_S * 0.95).then(|| {
         format!(
             "the run measured only {} s, and {MIN_MEASURED_S} s are needed; raise --duration or --max-bytes",
-            number(seconds)
+            significant(seconds)
         )
     })
 }

@@ -22,7 +22,7 @@ mod security;
 mod sizing;
 mod space;
 mod thresholds;
-mod units;
+mod values;
 mod workload;
 
 use std::process::ExitCode;

@@ -12,12 +12,13 @@ use std::collections::BTreeMap;
 
 use engine_client::admin::LogDirSpace;
 use engine_runtime::limits::{JOURNAL_FREE_SPACE_DIVISOR, SEGMENT_STEP, disk_full_threshold};
+use units::decimal_size;
 use wire::record::Codec;
 
 use crate::brokers::stats::NodeStats;
 use crate::brokers::{Survey, Surveyed};
 use crate::load::producer::ProducerSettings;
-use crate::units::{bytes, parse_size};
+use crate::values::parse_size;
 
 pub(crate) const MAX_FILL_PERCENT: u64 = 75;
 /// The topic configs that affect how much a topic stores.
@@ -101,7 +102,7 @@ impl Demand<'_> {
         let demand = match self.volume {
             Volume::AtMost(_) if is_corelog && max_records > 0 => return Verdict::Limit(max_records),
             Volume::AtMost(_) => "may fill the disk of".to_owned(),
-            Volume::Exactly(_) => format!("would store {} on", bytes((records * record_bytes * copies) as u64)),
+            Volume::Exactly(_) => format!("would store {} on", decimal_size((records * record_bytes * copies) as u64)),
         };
         let Bottleneck { brokers, free_bytes, is_max_disk, .. } = disks;
         let below = if is_max_disk { " below --max-disk" } else { "" };
@@ -110,7 +111,7 @@ impl Demand<'_> {
             records => format!(
                 "the run {demand} {brokers}, with {} free for records{below}, of which a run may use \
                  {MAX_FILL_PERCENT}%. Bound the run with {}",
-                bytes(free_bytes),
+                decimal_size(free_bytes),
                 bound(records)
             ),
         };

@@ -2,9 +2,11 @@
 
 use std::str::FromStr;
 
+use units::significant;
+
 use crate::histogram::Summary;
 use crate::result::{Measurements, ThresholdResult};
-use crate::units::{number, parse_duration, parse_rate, parse_size};
+use crate::values::{parse_duration, parse_rate, parse_size};
 
 /// A latency metric holds an index into [`Summary::NAMES`].
 #[derive(Debug, Clone, Copy)]
@@ -71,7 +73,7 @@ impl Threshold {
         };
         ThresholdResult {
             condition: self.text.clone(),
-            actual: value.map_or("too few samples".into(), |value| format!("{} {unit}", number(value))),
+            actual: value.map_or("too few samples".into(), |value| format!("{} {unit}", significant(value))),
             violated: value.is_none_or(|value| if self.fails_above { value > self.limit } else { value < self.limit }),
         }
     }

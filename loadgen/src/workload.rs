@@ -15,7 +15,7 @@ use wire::record::Codec;
 use crate::load::payload::{BatchFormat, Filler, records_per_batch};
 use crate::load::producer::{Batching, Partitioner, ProducerSettings};
 use crate::load::schedule::Arrival;
-use crate::units::{MAX_DURATION, parse_duration, parse_rate, parse_size};
+use crate::values::{MAX_DURATION, parse_duration, parse_rate, parse_size};
 
 macro_rules! built_in {
     ($($name:literal),*) => { &[$(($name, include_str!(concat!("../workloads/", $name, ".yaml")))),*] };

@@ -48,7 +48,7 @@ use self::external_registry::ExternalRegistryFlags;
 use self::kraft::KraftSettings;
 use self::providers::Providers;
 pub use self::sizes::{
-    MAX_MEMORY_PERCENT, MemorySize, check_address_space, check_descriptors, check_memory, min_memory, parse_size,
+    MAX_MEMORY_PERCENT, MemorySize, check_address_space, check_descriptors, check_memory, min_memory,
 };
 use self::sizes::{parse_journal, parse_journal_bypass, parse_max_disk, parse_memory};
 use self::toml_file::read_toml;

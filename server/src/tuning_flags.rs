@@ -59,6 +59,6 @@ mod tests {
     fn sizes_are_short_and_valid_as_flags() {
         let sizes = [8 << 30, (18_077 << 20) + 5, 64 << 10, 1_000].map(size);
         assert_eq!(sizes, ["8GiB", "18077MiB", "64KiB", "1000"]);
-        assert!(sizes.iter().all(|text| crate::config::parse_size(text).is_some()));
+        assert!(sizes.iter().all(|text| units::parse_size(text).is_some()));
     }
 }

@@ -17,10 +17,11 @@ use engine_client::admin::{LogDirSpace, log_dir_spaces};
 use engine_client::error::code_of;
 use engine_client::{Broker, Client};
 use engine_runtime::io::Class;
+use units::count;
 use wire::protocol::ErrorCode;
 
 use crate::host;
-use crate::units::{cpu_list, plural};
+use crate::values::cpu_list;
 use stats::NodeStats;
 
 /// How long a survey waits for the other brokers, once one has responded.
@@ -181,7 +182,7 @@ fn describe_pinning(stats: &NodeStats) -> String {
         let cores = stats.cores.iter().filter(|core| core.is_shard == is_shard && core.is_network == is_network);
         cores.map(|core| core.cpu).collect::<Option<Vec<_>>>().map_or("any CPU".to_owned(), cpu_list)
     };
-    let mut text = format!("{} on {}", plural(stats.shards(), "shard"), cpus(true, false));
+    let mut text = format!("{} on {}", count(stats.shards(), "shard"), cpus(true, false));
     if stats.cores.iter().any(|core| core.is_network) {
         text = format!("{text}, network on {}", cpus(false, true));
     }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use anyhow::{Context, Result, bail, ensure};
+use units::{percent, significant};
 
 use super::Status;
 use crate::cli::MergeArgs;
@@ -15,7 +16,6 @@ use crate::histogram::Summary;
 use crate::limit;
 use crate::report::{self, terminal};
 use crate::result::{Compression, Cpu, Gap, Measurements, Row, RunResult, Saved, Throughput, per};
-use crate::units::{number, percent};
 
 /// The measurements should overlap for this share of their whole time.
 const MIN_OVERLAP: f64 = 0.9;
@@ -54,7 +54,7 @@ fn merge(mut runs: Vec<RunResult>) -> Result<RunResult> {
         common.start < common.end,
         "the runs did not overlap in time: one ended {} s before another began to measure. Start them with the same \
          --start-at, on machines with synchronized clocks",
-        number(common.start - common.end)
+        significant(common.start - common.end)
     );
     let seconds = whole.end - whole.start;
     let overlap = (common.end - common.start) / seconds;
@@ -88,7 +88,7 @@ fn merge(mut runs: Vec<RunResult>) -> Result<RunResult> {
         merged.caveats.push(format!("the workload was split into {parts} parts, but {processes} results were merged"));
     }
     let rate =
-        measured.offered_records_per_s.map(|rate| format!(" and {} records/s", number(rate))).unwrap_or_default();
+        measured.offered_records_per_s.map(|rate| format!(" and {} records/s", significant(rate))).unwrap_or_default();
     let note = format!(
         "{processes} processes with {} partitions{rate} in all; the other lines describe one",
         merged.setup.partitions

@@ -15,6 +15,7 @@ use anyhow::{Context, Error, Result, ensure};
 use engine_client::error::{is_retriable, within};
 use engine_client::{Broker, Client, Cluster, metadata};
 use engine_runtime::io::linux::wall_clock_ms;
+use units::{count, short_ms, significant, whole};
 use wire::record::Codec;
 
 use crate::brokers::{Survey, durability};
@@ -26,7 +27,7 @@ use crate::load::{self, Plan, with_client};
 use crate::report::progress::Progress;
 use crate::report::{self, hlog, html, terminal};
 use crate::result::{FORMAT_VERSION, RunResult, Setup};
-use crate::units::{count, cpu_list, number, plural, short_ms};
+use crate::values::cpu_list;
 use crate::workload::{self, Workload};
 
 /// The exit status. clap uses 2 for invalid options.
@@ -95,8 +96,12 @@ fn check_start_time(start_at_ms: Option<u64>) -> Result<()> {
     const MAX_WAIT_S: f64 = 480.0;
     let Some(ms) = start_at_ms else { return Ok(()) };
     let wait_s = (ms as f64 - wall_clock_ms() as f64) / 1e3;
-    ensure!(wait_s > 0.0, "--start-at was {} s ago; it must be in the future, in UTC", number(-wait_s));
-    ensure!(wait_s <= MAX_WAIT_S, "--start-at is in {} s; it must be within {MAX_WAIT_S} s, in UTC", number(wait_s));
+    ensure!(wait_s > 0.0, "--start-at was {} s ago; it must be in the future, in UTC", significant(-wait_s));
+    ensure!(
+        wait_s <= MAX_WAIT_S,
+        "--start-at is in {} s; it must be within {MAX_WAIT_S} s, in UTC",
+        significant(wait_s)
+    );
     Ok(())
 }
 
@@ -206,12 +211,12 @@ fn describe(command: &str, name: &str, target: &Connected, plan: &Plan, replicat
     let brokers = target.brokers;
     let protocol = plan.cluster.security.protocol();
     let pinned: Option<Vec<usize>> = plan.cpus.iter().copied().collect();
-    let threads = plural(plan.cpus.len(), "load thread");
+    let threads = count(plan.cpus.len(), "load thread");
     let threads = pinned
         .as_ref()
         .map_or(format!("{threads}, unpinned"), |cpus| format!("{threads} on {}", cpu_list(cpus.clone())));
     let threads = ("loadgen".to_owned(), threads);
-    let cluster = ("cluster".into(), format!("{}, {}, {protocol}", target.name, plural(brokers, "broker")));
+    let cluster = ("cluster".into(), format!("{}, {}, {protocol}", target.name, count(brokers, "broker")));
     let compared = [
         ("brokers".into(), brokers.to_string()),
         ("replication factor".into(), replication_factor.to_string()),
@@ -263,7 +268,7 @@ fn describe_producers(producers: usize, settings: &ProducerSettings) -> [(String
         Some(interval) => parts.push(format!("transactions of {}", time(interval))),
         None => parts.extend(settings.idempotent.then(|| "idempotent".into())),
     }
-    let records = plural(format.max_records, "record");
+    let records = count(format.max_records, "record");
     parts.push(match settings.batching {
         Batching::Linger { linger, .. } if settings.rate.is_some() => {
             format!("linger {}, batches up to {records}", time(linger))
@@ -271,11 +276,11 @@ fn describe_producers(producers: usize, settings: &ProducerSettings) -> [(String
         _ => format!("batches of {records}"),
     });
     parts.extend((format.codec != Codec::None).then(|| format.codec.name().into()));
-    let size = count(format.value_bytes as f64);
+    let size = whole(format.value_bytes as f64);
     let load = match settings.rate {
-        Some(rate) => format!("{} records/s of {size} B, open loop", number(rate)),
+        Some(rate) => format!("{} records/s of {size} B, open loop", significant(rate)),
         None => {
-            format!("records of {size} B, closed loop with {} in flight", plural(settings.max_in_flight, "request"))
+            format!("records of {size} B, closed loop with {} in flight", count(settings.max_in_flight, "request"))
         }
     };
     [("load".into(), load), ("producers".into(), parts.join(", "))]

@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use serde_json::json;
+use units::{count, optional};
 
 use super::Status;
 use crate::cli::RunArgs;
@@ -9,7 +10,6 @@ use crate::comparison::Comparison;
 use crate::comparison::series::Series;
 use crate::report::{self, html, terminal};
 use crate::result::{FORMAT_VERSION, Saved};
-use crate::units::{optional, plural};
 
 /// Calls `measure` for each round, until one fails or is interrupted. The status is that of the worst round.
 pub(super) fn repeat(args: &RunArgs, measure: &mut dyn FnMut() -> Result<(Saved, Status)>) -> Result<Status> {
@@ -23,7 +23,7 @@ pub(super) fn repeat(args: &RunArgs, measure: &mut dyn FnMut() -> Result<(Saved,
         let file = json!({"format_version": FORMAT_VERSION, "ok": ok, "rounds": rounds});
         Ok(serde_json::to_string_pretty(&file)? + "\n")
     });
-    let comparison = Comparison::new(vec![Series { label: plural(rounds.len(), "round"), rounds }])?;
+    let comparison = Comparison::new(vec![Series { label: count(rounds.len(), "round"), rounds }])?;
     let shown = comparison.series[0].shown();
     let text = shown.sweep().map_or_else(|| terminal::run(shown.run()), terminal::sweep);
     report::print(&format!("\n{}\n\n{}", text.trim_start(), terminal::comparison::rounds(&comparison)));

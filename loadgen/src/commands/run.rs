@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use engine_client::admin::{CreatedTopic, TopicSettings, create_topic};
 use engine_client::metadata::{LATEST, Topic, locate};
+use units::{count, decimal_size, short};
 
 use super::{Connected, Status, rounds, sweep};
 use crate::cli::{RunArgs, SWEEP_FACTOR, SweepArgs};
@@ -19,7 +20,6 @@ use crate::report::{self, terminal};
 use crate::result::{RunResult, Saved, Setup};
 use crate::sizing::{self, DISK_PERCENT, SHARED_DISK_PERCENT};
 use crate::space::{self, Demand, MAX_FILL_PERCENT, Verdict, Volume};
-use crate::units::{bytes, plural, short};
 use crate::workload::{Scalar, Workload};
 
 pub(super) const DEFAULT_REPLICATION_FACTOR: usize = 3;
@@ -195,7 +195,7 @@ impl<'a> Runner<'a> {
 
     pub(crate) fn describe(&self, workload: &Workload) -> Setup {
         let (producer, topic) = (workload.producer_settings(), self.topic_settings(workload));
-        let partitions = plural(topic.partitions as usize, "partition");
+        let partitions = count(topic.partitions as usize, "partition");
         let topics = format!("{} with {partitions}, replication factor {}", workload.topics, topic.replication_factor);
         let topics = topic.configs.iter().fold(topics, |text, (name, value)| format!("{text}, {name}={value}"));
         let replication_factor = topic.replication_factor.max(0) as usize;
@@ -264,11 +264,11 @@ fn limited(workload: &Workload, verdict: &Verdict) -> Workload {
 fn describe_consumers(workload: &Workload) -> String {
     let groups = workload.topics * workload.subscriptions_per_topic;
     let kind = if workload.consumer_groups { "group" } else { "subscription" };
-    let text = format!("{} in {}", groups * workload.consumer_per_subscription, plural(groups, kind));
+    let text = format!("{} in {}", groups * workload.consumer_per_subscription, count(groups, kind));
     match workload.backlog_bytes() {
         _ if groups == 0 => "none, so records are not read back".into(),
         0 => text,
-        backlog => format!("{text}, starting {} behind", bytes(backlog)),
+        backlog => format!("{text}, starting {} behind", decimal_size(backlog)),
     }
 }
 
@@ -278,12 +278,15 @@ fn describe_volume(workload: &Workload, share: &str) -> String {
     let time = format!("{duration} s after a warm-up of {warmup} s");
     match (workload.expected_bytes(), workload.scheduled_bytes()) {
         (None, _) => format!("unlimited (see --max-bytes); {time}"),
-        (Some(limit), None) => format!("up to {} per replica{share}; up to {time}", bytes(limit)),
+        (Some(limit), None) => format!("up to {} per replica{share}; up to {time}", decimal_size(limit)),
         (Some(limit), Some(scheduled)) if limit < scheduled => {
             let seconds = short(limit as f64 / workload.message_size as f64 / workload.producer_rate);
-            format!("{} per replica, which ends the run after {seconds} s; raise --max-bytes for more", bytes(limit))
+            format!(
+                "{} per replica, which ends the run after {seconds} s; raise --max-bytes for more",
+                decimal_size(limit)
+            )
         }
-        (Some(volume), _) => format!("{} per replica; {time}", bytes(volume)),
+        (Some(volume), _) => format!("{} per replica; {time}", decimal_size(volume)),
     }
 }
 

@@ -10,6 +10,7 @@ use engine_client::admin::{TopicSettings, create_topic};
 use engine_client::error::code_of;
 use engine_client::metadata::{self, EARLIEST, LATEST, Topic};
 use serde_json::Value;
+use units::{count, decimal_size};
 use wire::protocol::ErrorCode;
 
 use super::run::DEFAULT_REPLICATION_FACTOR;
@@ -26,7 +27,7 @@ use crate::load::{Plan, interruptible, with_client};
 use crate::report::{self, terminal};
 use crate::result::{RunResult, Setup};
 use crate::space::{self, Demand, MAX_FILL_PERCENT, Verdict, Volume};
-use crate::units::{MAX_DURATION, bytes, plural};
+use crate::values::MAX_DURATION;
 use crate::workload::MAX_CLIENTS;
 
 const DEFAULT_BATCH_BYTES: usize = 64 << 10;
@@ -74,7 +75,7 @@ pub(crate) fn produce(args: &ProduceArgs) -> Result<Status> {
     setup.warnings.extend(warning);
     let volume = match records {
         Some(records) => {
-            format!("up to {} per replica{share}", bytes(records.saturating_mul(args.record_bytes as u64)))
+            format!("up to {} per replica{share}", decimal_size(records.saturating_mul(args.record_bytes as u64)))
         }
         None => "unlimited (see --records)".into(),
     };
@@ -310,7 +311,7 @@ fn describe(
     topic: &Topic,
     partitions: usize,
 ) -> Setup {
-    let layout = format!("{}, replication factor {}", plural(partitions, "partition"), topic.replication_factor);
+    let layout = format!("{}, replication factor {}", count(partitions, "partition"), topic.replication_factor);
     let mut setup = super::describe(command, &topic.name, target, plan, topic.replication_factor);
     setup.overview.push(("topic".into(), layout));
     Setup { settings: options.as_object().cloned().unwrap_or_default(), seed: common.seed, partitions, ..setup }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail, ensure};
+use units::{decimal_size, optional, whole};
 
 use super::run::{OwnTopics, Runner, load_workload};
 use super::{Status, rounds};
@@ -12,7 +13,6 @@ use crate::load::Interrupted;
 use crate::report::{self, html, terminal};
 use crate::result::{FORMAT_VERSION, Resource, Saved, Setup, Step, SweepResult};
 use crate::space::{Verdict, Volume};
-use crate::units::{bytes, count, optional};
 use crate::workload::Workload;
 
 const STEP_DURATION: Duration = Duration::from_secs(2);
@@ -142,9 +142,9 @@ fn describe(runner: &Runner<'_>, first: &Workload) -> Setup {
     let limit = match first.max_bytes {
         0 => "unlimited".into(),
         max if runner.sizes_volume(first) => {
-            format!("up to {} per step ({}% of the free disk)", bytes(max), runner.disk_percent())
+            format!("up to {} per step ({}% of the free disk)", decimal_size(max), runner.disk_percent())
         }
-        max => format!("up to {} in all", bytes(max)),
+        max => format!("up to {} in all", decimal_size(max)),
     };
     for (label, text) in &mut setup.overview {
         match label.as_str() {
@@ -192,7 +192,7 @@ fn run_steps(runner: &Runner<'_>, first: &Workload, search: &mut Search, steps: 
         kept_records += if runner.keeps_topics() { measured.throughput.records_with_warmup } else { 0 };
         let reached = measured.throughput.records_per_s;
         let sustained = run.ok && !measured.interrupted && measured.keeps_up();
-        let (offered, p99) = (count(rate), optional(measured.latency.p99_ms));
+        let (offered, p99) = (whole(rate), optional(measured.latency.p99_ms));
         report::note(&format!("offered {offered:>10} records/s, reached {:>10}, p99 {p99} ms", optional(reached)));
         let end = match measured.has_failed() {
             true if !measured.interrupted || measured.latency.n > 0 => {

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use units::percent;
+
 use super::{SLACK_MS, capitalized, limit};
 use crate::result::{ClusterLoad, CoreLoad, Limit, LostTime, Resource};
-use crate::units::{number, percent};
 
 /// A loss of this share of the time is worth a verdict. The kernel's own threads take less.
 const MIN_LOSS: f64 = 0.2;
@@ -106,8 +107,8 @@ fn slow_writer(cluster: &ClusterLoad) -> Option<(i32, String)> {
     let sets_latency = slowest > others + SLACK_MS && (0.5..SLOW_FACTOR).contains(&(cluster.produce_ms? / slowest));
     let evidence = format!(
         "A durable write took {} ms on broker {broker}, and at most {} ms on the other brokers.",
-        number(slowest),
-        number(others)
+        units::significant(slowest),
+        units::significant(others)
     );
     (is_follower && sets_latency).then_some((broker, evidence))
 }

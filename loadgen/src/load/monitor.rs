@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use engine_runtime::io::{Class, Instant, Io};
+use units::{percent, whole};
 
 use super::observer::Observer;
 use super::overload::Backlog;
@@ -18,7 +19,6 @@ use crate::failure::Cause;
 use crate::host::{self, Activity};
 use crate::report::progress::Progress;
 use crate::result::{CatchUp, ClusterLoad, LinkLoad, Measurements};
-use crate::units::{count, percent};
 
 /// The time from the last client being ready to the start. It lets every thread learn the start time in advance.
 const START_DELAY: Duration = Duration::from_millis(30);
@@ -248,8 +248,8 @@ impl Monitor<'_> {
             lock(&shared.failures).add_message(format!(
                 "{subject} does not keep up with {} records/s: the {side} reached {} records/s and fell {lag_ms:.0} ms \
                  behind, while loadgen ran or waited for a CPU {} of the time; lower --rate, or {remedy}",
-                count(offered.unwrap_or(0.0)),
-                count(reached.and_then(|reached| reached.records_per_s).unwrap_or(0.0)),
+                whole(offered.unwrap_or(0.0)),
+                whole(reached.and_then(|reached| reached.records_per_s).unwrap_or(0.0)),
                 percent(busy),
             ));
         } else if !shared.aborted.is_set() && !shared.interrupted.is_set() && (!is_measured || is_empty) {

@@ -6,9 +6,9 @@ use anyhow::Result;
 use plotters::coord::ranged1d::{KeyPointHint, NoDefaultFormatting, ValueFormatter};
 use plotters::prelude::*;
 use serde::Serialize;
+use units::{short, short_ms, significant};
 
 use crate::histogram::MEDIAN_NINES;
-use crate::units::{number, short, short_ms};
 
 const SIZE: (u32, u32) = (560, 280);
 const GRID: RGBColor = RGBColor(0xe0, 0xe0, 0xe0);
@@ -44,8 +44,8 @@ pub(super) enum Scale {
 impl Scale {
     fn describe(self, value: f64) -> String {
         match self {
-            Scale::Linear(unit) => format!("{} {unit}", number(value)),
-            Scale::Latency => format!("{} ms", number(value)),
+            Scale::Linear(unit) => format!("{} {unit}", significant(value)),
+            Scale::Latency => format!("{} ms", significant(value)),
             Scale::Percentile => percentile_label(value),
         }
     }

@@ -1,13 +1,13 @@
 //! The sentences and tables of a comparison, which the terminal and the page have in common.
 
 use serde::Serialize;
+use units::{count, optional, percent, short_ms, significant, whole};
 
 use super::summary::{self, Table, row};
 use crate::comparison::series::Series;
 use crate::comparison::session::{BrokerPlan, Session};
 use crate::comparison::{Comparison, Judgement, Metric};
 use crate::result::{Durability, Measurements, Resource, RunResult, Saved};
-use crate::units::{count, number, optional, percent, plural, short_ms};
 
 /// Returns the warning that precedes everything else.
 pub(super) fn workload_warning(comparison: &Comparison) -> Option<String> {
@@ -40,7 +40,7 @@ pub(super) fn sentences(comparison: &Comparison) -> Vec<String> {
 
 pub(super) fn title(comparison: &Comparison, metric: &Metric) -> String {
     let rate = comparison.common_rate.filter(|_| !metric.is_rate);
-    let rate = rate.map(|rate| format!(" at {} records/s", count(rate))).unwrap_or_default();
+    let rate = rate.map(|rate| format!(" at {} records/s", whole(rate))).unwrap_or_default();
     format!("{}{rate}; {} is better", metric.name, if metric.is_rate { "higher" } else { "lower" })
 }
 
@@ -61,7 +61,7 @@ pub(super) fn cells(metric: &Metric, index: usize) -> Cells {
         None => format!("{:.2}×", ratio.estimate),
     });
     Cells {
-        mean: sample.mean().map_or("-".into(), |mean| format!("{} {}", number(mean), metric.unit)),
+        mean: sample.mean().map_or("-".into(), |mean| format!("{} {}", significant(mean), metric.unit)),
         spread: sample.spread().map(|spread| format!("±{}", percent(spread))).unwrap_or_default(),
         ratio: ratio.unwrap_or_default(),
         judgement: metric.judge(index).map_or("", Judgement::name),
@@ -204,7 +204,7 @@ impl Advice {
         let best = &all[0].label;
         let tied = (1..all.len()).filter(|&index| metric.judge(index).is_some_and(|it| it != Judgement::Worse));
         let tied = Vec::from_iter(tied.map(|index| format!("\"{}\"", all[index].label)));
-        let rounds = plural(all[0].rounds.len(), "round");
+        let rounds = count(all[0].rounds.len(), "round");
         let mut reason = format!("In {rounds}, \"{best}\" averaged {}.", cells(metric, 0).mean);
         let second = metric.samples[1].ratio;
         if let Some(ratio) = second {
@@ -223,7 +223,7 @@ impl Advice {
         }
         let offered = all[0].shown().run().measured.offered_records_per_s;
         if let Some(rate) = offered.filter(|_| metric.is_rate && !comparison.has_sweeps()) {
-            reason += &format!(" Some rounds fell behind {} records/s; lower --rate to compare the p99.", count(rate));
+            reason += &format!(" Some rounds fell behind {} records/s; lower --rate to compare the p99.", whole(rate));
         } else if limit.resource == Resource::Loadgen {
             reason += " That can hide differences between the plans; give it more idle CPUs with --loadgen-cores.";
         } else if !tied.is_empty() {

@@ -2,10 +2,10 @@
 //! each period of a run or each step of a sweep.
 
 use serde::Serialize;
+use units::{percent, short};
 
 use super::chart::round_values;
 use crate::result::{ClusterLoad, SweepResult};
-use crate::units::{percent, short};
 
 /// The width of the drawing, and of the labels on its left and the means on its right.
 const WIDTH: f64 = 1160.0;

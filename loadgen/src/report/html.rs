@@ -7,13 +7,13 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::Result;
 use minijinja::{Environment, HtmlEscape, Value};
 use serde::Serialize;
+use units::{decimal_size, optional, short, significant};
 
 use super::chart::{Band, Chart, Point, Rendered, Scale, Subject};
 use super::heat_map::HeatMap;
 use super::summary::{self, Facts, Table};
 use crate::histogram::Summary;
 use crate::result::{Limit, Measurements, Row, RunResult, Step, SweepResult};
-use crate::units::{bytes, number, optional, short};
 
 const CURVE_POINTS: usize = 70;
 const HISTOGRAM_BUCKETS_PER_DECADE: f64 = 12.0;
@@ -290,7 +290,7 @@ fn tiles(run: &RunResult) -> Vec<Tile> {
         tiles.push(tile(&format!("{name} p99"), latency.p99_ms, "ms", detail));
     }
     if let Some(cpu) = &measured.broker_cpu {
-        tiles.push(tile("broker CPU", cpu.per_gb, "s per GB", format!("{} cores", number(cpu.cores))));
+        tiles.push(tile("broker CPU", cpu.per_gb, "s per GB", format!("{} cores", significant(cpu.cores))));
     }
     if !measured.gaps.is_empty() {
         tiles.push(tile("longest gap", Some(measured.longest_gap_s()), "s", format!("{} in all", measured.gaps.len())));
@@ -311,7 +311,7 @@ fn machine(run: &RunResult) -> Facts {
         ("started", Some(format!("{}, loadgen {}", humantime::format_rfc3339_seconds(started), run.version))),
         ("CPUs", machine.cpus.map(|cpus| format!("{cpus} × {}", machine.cpu.as_deref().unwrap_or("unknown model")))),
         ("governor", machine.cpu_governor.clone()),
-        ("memory", machine.memory_bytes.map(bytes)),
+        ("memory", machine.memory_bytes.map(decimal_size)),
         ("disks", (!machine.disks.is_empty()).then(|| machine.disks.join(", "))),
         ("kernel", machine.kernel.clone()),
         ("load average", loads.map(|(before, after)| format!("{before} before, {after} after"))),

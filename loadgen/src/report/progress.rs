@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use indicatif::{ProgressBar, ProgressStyle};
+use units::{optional, whole};
 
 use crate::result::Row;
-use crate::units::{MAX_DURATION, count, optional};
+use crate::values::MAX_DURATION;
 
 #[derive(Clone)]
 pub(crate) enum Progress {
@@ -45,7 +46,7 @@ impl Progress {
 
     pub(crate) fn tick(&self, row: &Row) {
         let Progress::Bar(bar) = self else { return };
-        let (rate, p50, p99) = (count(row.records_per_s), optional(row.p50_ms), optional(row.p99_ms));
+        let (rate, p50, p99) = (whole(row.records_per_s), optional(row.p50_ms), optional(row.p99_ms));
         let (position, length) = ((row.second * 1e3) as u64, bar.length().unwrap_or(0));
         bar.set_prefix(if row.warmup {
             "warming up"

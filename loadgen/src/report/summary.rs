@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 
 use serde::Serialize;
 use serde_json::Value;
+use units::{count, decimal_size, optional, percent, significant, whole};
 
 use crate::histogram::Summary;
 use crate::result::{ClusterLoad, Cpu, Durability, Limit, Measurements, RunResult, SweepResult, Throughput, per};
-use crate::units::{bytes, count, number, optional, percent, plural};
 
 /// A report lists this many of the longest gaps, and counts the others.
 const MAX_LISTED_GAPS: usize = 5;
@@ -49,7 +49,7 @@ pub(super) fn latency_named<'a>(run: &'a RunResult, name: &str) -> Option<&'a Su
 }
 
 pub(super) fn latency_table(run: &RunResult) -> Table {
-    let cells = |summary: &Summary| summary.values().map(optional).into_iter().chain([count(summary.n as f64)]);
+    let cells = |summary: &Summary| summary.values().map(optional).into_iter().chain([whole(summary.n as f64)]);
     Table {
         header: row("latency, ms", Summary::NAMES.into_iter().chain(["samples"]).map(String::from)),
         rows: latencies(run).into_iter().map(|(name, summary)| row(name, cells(summary))).collect(),
@@ -69,41 +69,46 @@ pub(super) fn facts(run: &RunResult) -> Facts {
         let [gb, million] = [cpu.per_gb, cpu.per_million_records].map(|cost| optional(cost).replace(',', ""));
         format!("{:.2} cores, {gb} CPU-s/GB, {million} CPU-s per million records", cpu.cores)
     };
-    let volume =
-        format!("{}, {} in {} s", plural(total.records as usize, "record"), bytes(total.bytes), number(total.seconds));
+    let volume = format!(
+        "{}, {} in {} s",
+        count(total.records as usize, "record"),
+        decimal_size(total.bytes),
+        significant(total.seconds)
+    );
     let mut facts = vec![("measured", volume), ("throughput", rates(total))];
     facts.extend(measured.consumed.iter().map(|consumed| ("consumed", rates(consumed))));
     facts.extend(measured.compression.map(|it| {
-        let [before, after] = [it.uncompressed_bytes, it.compressed_bytes].map(bytes);
-        ("compression", format!("ratio {}; {before} of batches became {after}", number(it.ratio)))
+        let [before, after] = [it.uncompressed_bytes, it.compressed_bytes].map(decimal_size);
+        ("compression", format!("ratio {}; {before} of batches became {after}", significant(it.ratio)))
     }));
     facts.extend(measured.broker_cpu.iter().map(|broker| ("broker CPU", cpu(broker))));
     facts.extend(measured.own_cpu.iter().map(|own| ("own CPU", cpu(own))));
     facts.extend(measured.cluster.iter().flat_map(cluster_facts));
     if measured.transactions > 0 {
-        facts.push(("committed", plural(measured.transactions as usize, "transaction")));
+        facts.push(("committed", count(measured.transactions as usize, "transaction")));
     }
     if let Some(catch_up) = &measured.catch_up {
         let seconds = catch_up.to_s - catch_up.from_s;
         let rate = optional(per(catch_up.bytes as f64 / 1e6, seconds));
-        facts.push(("catch-up", format!("{} in {} s, {rate} MB/s", bytes(catch_up.bytes), number(seconds))));
+        facts
+            .push(("catch-up", format!("{} in {} s, {rate} MB/s", decimal_size(catch_up.bytes), significant(seconds))));
     }
     let mut longest = Vec::from_iter(&measured.gaps);
     longest.sort_by(|a, b| (b.to_s - b.from_s).total_cmp(&(a.to_s - a.from_s)));
     for gap in longest.into_iter().take(MAX_LISTED_GAPS) {
         facts.push((
             "gap",
-            format!("{} s, starting at {:.1} s ({})", number(gap.to_s - gap.from_s), gap.from_s, gap.cause),
+            format!("{} s, starting at {:.1} s ({})", significant(gap.to_s - gap.from_s), gap.from_s, gap.cause),
         ));
     }
     if measured.gaps.len() > MAX_LISTED_GAPS {
         facts.push((
             "gaps",
-            format!("{} in all, the longest {} s", measured.gaps.len(), number(measured.longest_gap_s())),
+            format!("{} in all, the longest {} s", measured.gaps.len(), significant(measured.longest_gap_s())),
         ));
     }
     if measured.retried_batches > 0 {
-        facts.push(("retries", count(measured.retried_batches as f64)));
+        facts.push(("retries", whole(measured.retried_batches as f64)));
     }
     for threshold in run.thresholds.iter().filter(|threshold| !threshold.violated) {
         facts.push(("threshold", format!("--fail-if '{}' passed with {}", threshold.condition, threshold.actual)));
@@ -133,8 +138,8 @@ fn cluster_facts(cluster: &ClusterLoad) -> Vec<(&'static str, String)> {
         let load = format!(
             "{} busy, {} MB/s, {} ms per write",
             percent(disk.busy),
-            number(disk.mb_per_s),
-            number(disk.write_ms)
+            significant(disk.mb_per_s),
+            significant(disk.write_ms)
         );
         if cluster.disks.len() == 1 { load } else { format!("at most {load} ({})", disk.name()) }
     });
@@ -153,7 +158,7 @@ pub(super) fn warnings(run: &RunResult) -> Vec<String> {
     let measured = &run.measured;
     let mut warnings = if measured.failures.count == 0 { run.caveats.clone() } else { Vec::new() };
     if measured.unacknowledged_records > 0 {
-        let records = plural(measured.unacknowledged_records as usize, "record");
+        let records = count(measured.unacknowledged_records as usize, "record");
         warnings.push(format!("{records} remained unacknowledged, and the latencies omit such records"));
     }
     for (id, cause) in measured.cluster.iter().flat_map(|cluster| &cluster.slow_brokers) {
@@ -186,12 +191,12 @@ pub(super) fn status(ok: bool) -> &'static str {
 /// Says how much of the data was verified.
 pub(super) fn verdict(run: &RunResult) -> String {
     let (measured, records) = (&run.measured, run.measured.throughput.records_with_warmup);
-    let all = plural(records as usize, "record");
+    let all = count(records as usize, "record");
     let text = match &measured.consumed {
-        _ if measured.failures.count > 0 => plural(measured.failures.count as usize, "failure"),
+        _ if measured.failures.count > 0 => count(measured.failures.count as usize, "failure"),
         _ if !run.ok => "a --fail-if condition was met".into(),
         Some(consumed) if measured.interrupted => {
-            format!("{all} written, {} read back and verified", count(consumed.records_with_warmup as f64))
+            format!("{all} written, {} read back and verified", whole(consumed.records_with_warmup as f64))
         }
         Some(_) if measured.may_have_duplicates => {
             format!("{all} verified; retries without idempotence may have duplicated some")

@@ -3,12 +3,12 @@
 pub(crate) mod comparison;
 
 use console::style;
+use units::{optional, short_ms, significant};
 
 use super::chart::{percentile_label, round_values};
 use super::summary::{self, Facts, Table};
 use crate::histogram::{Latencies, MEDIAN_NINES};
 use crate::result::{Limit, RunResult, Setup, SweepResult};
-use crate::units::{number, optional, short_ms};
 
 const COLUMNS: usize = 80;
 const LABEL_COLUMNS: usize = 12;
@@ -53,7 +53,11 @@ pub(crate) fn sweep(sweep: &SweepResult) -> String {
     let floor = sweep.steps.iter().map(|step| p99(&step.run)).filter(|&ms| ms > 0.0).fold(f64::MAX, f64::min) / 2.0;
     let rows = sweep.steps.iter().map(|step| {
         let ms = p99(&step.run);
-        (optional(step.run.measured.offered_records_per_s), (ms / floor).log2().max(0.0), format!("{} ms", number(ms)))
+        (
+            optional(step.run.measured.offered_records_per_s),
+            (ms / floor).log2().max(0.0),
+            format!("{} ms", significant(ms)),
+        )
     });
     let durability = sweep.steps.first().and_then(|step| summary::durability(&step.run));
     let mut last = Vec::from_iter(durability.map(|fact| facts(&vec![fact])));
@@ -122,8 +126,10 @@ fn histogram(latencies: &Latencies) -> String {
     let bounds = &round_values(min, max, steps)[1..];
     let rows = bounds.iter().zip(latencies.shares(bounds));
     bars(
-        rows.map(|(&bound, share)| (format!("≤ {}", short_ms(bound)), share, format!("{}%", number(share * 100.0))))
-            .collect(),
+        rows.map(|(&bound, share)| {
+            (format!("≤ {}", short_ms(bound)), share, format!("{}%", significant(share * 100.0)))
+        })
+        .collect(),
     )
 }
 

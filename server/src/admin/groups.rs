@@ -17,13 +17,13 @@ use std::sync::Arc;
 use corelog_broker::http_memory::RequestMemory;
 use engine_coordinator::coordinator::CoordinatorKind;
 use serde::{Serialize, Serializer};
+use units::count;
 use wire::protocol::messages::list_groups::ListGroupsRequest;
 
 pub(crate) use self::lag::LagTrend;
 use super::clock::now;
 use super::metadata::{ClusterInfo, as_value};
 use super::routing::omitted;
-use super::units::count;
 use super::{
     AdminClient, AdminError, AdminResult, CoordinatorType, ErrorKind, Results, Target, TopicPartition, check_error,
     did_you_mean, in_parallel,

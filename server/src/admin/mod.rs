@@ -40,7 +40,6 @@ pub(crate) mod status;
 pub(crate) mod summary;
 pub(crate) mod topics;
 pub(crate) mod transactions;
-pub(crate) mod units;
 pub(crate) mod users;
 pub(crate) mod values;
 pub(crate) mod writer;

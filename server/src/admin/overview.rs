@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use corelog_broker::stats::summary::{NodeUsage, PartitionCounts, Slowness};
 use serde::Serialize;
+use units::count;
 
 use super::client::AdminClient;
 use super::error::{AdminResult, ErrorKind};
@@ -11,7 +12,6 @@ use super::explain::command::Subject;
 use super::explain::diagnosis::diagnose;
 use super::explain::facts::{Controller, Facts, NodeState};
 use super::routing::in_parallel;
-use super::units::count;
 
 /// The time for which the overview waits for the controller and for each broker. It matters most when they are down.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);

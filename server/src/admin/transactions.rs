@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use engine_coordinator::coordinator::CoordinatorKind;
 use serde::Serialize;
+use units::count;
 use wire::protocol::messages::describe_acls::DescribeAclsRequest;
 use wire::protocol::messages::describe_producers::{DescribeProducersRequest, TopicRequest};
 use wire::protocol::messages::describe_transactions::{DescribeTransactionsRequest, TransactionState};
@@ -31,7 +32,6 @@ use super::error::{AdminError, AdminResult, ErrorKind, check_error, check_resour
 use super::metadata::{TopicPartition, as_value};
 use super::offsets::OffsetSpec;
 use super::routing::{MAX_BATCH, Results, in_parallel, omitted};
-use super::units::count;
 
 const ONGOING: &str = "Ongoing";
 /// The states in which a coordinator has yet to write a transaction's markers.

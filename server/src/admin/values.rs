@@ -6,22 +6,15 @@ use crate::admin::TopicPartition;
 use crate::admin::clock::wall_clock_ms;
 use crate::admin::groups::seek::SeekTarget;
 use crate::admin::offsets::Position;
-use crate::config::parse_size;
-
-/// The most digits in a duration. With more, it could reach 2^64 seconds, at which humantime panics.
-const MAX_DURATION_DIGITS: usize = 11;
 
 /// Parses a duration with units, such as `500ms`, `15m`, `1h30m` or `7d`.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    let parsed = Some(text)
-        .filter(|text| text.bytes().filter(u8::is_ascii_digit).count() <= MAX_DURATION_DIGITS)
-        .and_then(|text| humantime::parse_duration(text).ok());
-    parsed.ok_or_else(|| "expected a duration such as 500ms, 30s, 15m, 12h or 7d".to_owned())
+    units::parse_duration(text).ok_or_else(|| "expected a duration such as 500ms, 30s, 15m, 12h or 7d".to_owned())
 }
 
 /// Parses a number of bytes, such as `4096`, `1.5GiB` or `10G`. As in the broker's flags, all units are powers of 1024.
 pub(crate) fn size(text: &str) -> Result<u64, String> {
-    parse_size(text).ok_or_else(|| "expected a size such as 512KiB, 100MiB or 10GiB".to_owned())
+    units::parse_size(text).ok_or_else(|| "expected a size such as 512KiB, 100MiB or 10GiB".to_owned())
 }
 
 /// Parses bytes per second, such as `200MiB/s` or `200MiB`.

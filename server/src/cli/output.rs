@@ -12,8 +12,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use comfy_table::{Table, presets};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
+pub(super) use units::{count, duration, number, size};
 
-pub(super) use crate::admin::units::{count, duration, number, size};
 /// The last line of a command with `--dry-run`.
 pub(super) const DRY_RUN: &str = "Dry run: nothing was changed.";
 

@@ -15,7 +15,7 @@ use serde_json::json;
 use super::args::{ClientArgs, ConfirmArgs, ask};
 use super::outcome::{Outcome, health};
 use super::output::{note, progress, table};
-use crate::admin::{AdminClient, Target, in_parallel, units};
+use crate::admin::{AdminClient, Target, in_parallel};
 
 /// The subcommands of `corelog remote`.
 #[derive(Debug, Subcommand)]

@@ -263,7 +263,7 @@ fn bytes(per_second: f64) -> String {
 }
 
 fn percent(share: Option<f64>) -> String {
-    output::or_dash(share.map(|share| format!("{:.0}%", share * 100.0)))
+    output::or_dash(share.map(units::percent))
 }
 
 fn milliseconds(us: u64) -> String {

@@ -17,7 +17,7 @@ const MIN_UNITLESS_BATCH_SIZE: u64 = 1 << 10;
 /// suggests the two `units`.
 fn parse_size_flag(flag: &str, text: &str, small: u64, units: [&str; 2]) -> Result<u64, String> {
     let number = text.trim();
-    let bytes = parse_size(number)
+    let bytes = units::parse_size(number)
         .ok_or_else(|| format!("{flag}: \"{number}\" is not a size; expected a value such as 512MiB or 8GiB"))?;
     if bytes == 0 {
         return Err(format!("{flag}: the size \"{number}\" is out of range"));
@@ -159,18 +159,4 @@ pub fn check_descriptors(shards: usize, max: usize) -> Result<(), String> {
         "the open file limit is {max} descriptors, but at least {needed} are required; raise RLIMIT_NOFILE \
          (ulimit -n, LimitNOFILE=)"
     ))
-}
-
-/// The most digits in a size. With more, the arithmetic of parse-size could wrap.
-const MAX_SIZE_DIGITS: usize = 19;
-
-/// Parses a size such as `4096`, `512MiB`, `1.5GiB` or `2g` into bytes. All units are powers of 1024. Returns `None` if
-/// the text is malformed or the size overflows.
-///
-/// The broker's flags, the commands and the HTTP API all read sizes with this function.
-pub fn parse_size(text: &str) -> Option<u64> {
-    if text.bytes().filter(u8::is_ascii_digit).count() > MAX_SIZE_DIGITS {
-        return None;
-    }
-    parse_size::Config::new().with_binary().parse_size(text).ok()
 }

@@ -258,15 +258,9 @@ fn insufficient_memory_error_states_the_minimum() {
 
 #[test]
 fn parses_sizes() {
-    for (text, size) in [("512", 512), ("4k", 4096), ("512MiB", 512 << 20), ("8 GiB", 8 << 30), ("1T", 1 << 40)] {
-        assert_eq!(parse_size(text), Some(size), "{text}");
-    }
     assert_eq!(parse_memory("1.5GB"), Ok(MemorySize::Bytes(3 << 29)));
     assert_eq!(parse_memory("75%").map(|size| size.bytes(2_000)), Ok(1_500));
     assert!(parse_memory("95%").is_err_and(|message| message.contains("between 1% and 90%")));
-    for bad in ["", "GiB", "1,5GiB", "-1", "99999999999T", "1x", "184467440737095516155e-1B"] {
-        assert_eq!(parse_size(bad), None, "{bad}");
-    }
     // A limit of a few bytes would delete every segment.
     for bad in ["0", "0GiB", "0.9", "90", "1_000", "1e3"] {
         assert!(parse_max_disk(bad).is_err(), "{bad}");

@@ -3,8 +3,7 @@
 //! The answers depend only on the assignment of replicas and votes. `/ready?in-sync=1` gives the state of each node.
 
 use engine_metadata::metadata::image::MetadataImage;
-
-use crate::admin::units::count;
+use units::count;
 
 /// The number of topics that an objection names.
 const MAX_NAMED_TOPICS: usize = 5;

@@ -2,6 +2,7 @@
 
 use anyhow::Result;
 use serde::Serialize;
+use units::significant;
 
 use super::{
     CORES, INTERVAL_CAPTION, PERCENTILE_CAPTION, Page, RATE, RATE_CAPTION, TIME, by_rate, command, curve, limit,
@@ -14,7 +15,6 @@ use crate::report::conclusion::{self, Advice, Cells};
 use crate::report::heat_map::HeatMap;
 use crate::report::summary::latency_named;
 use crate::result::{Measurements, RunResult, Saved};
-use crate::units::number;
 
 /// The name and the color of each use of a CPU.
 const ROLES: [(&str, &str); 4] =
@@ -90,7 +90,7 @@ fn plot(comparison: &Comparison, metric: &Metric) -> Plot {
         label: comparison.series[index].label.clone(),
         color: format!("#{:06x}", PALETTE[index % PALETTE.len()]),
         length: sample.mean().map_or(0.0, position),
-        dots: sample.values.iter().map(|&value| (position(value), number(value))).collect(),
+        dots: sample.values.iter().map(|&value| (position(value), significant(value))).collect(),
         cells: conclusion::cells(metric, index),
     });
     Plot { title: conclusion::title(comparison, metric), bars: bars.collect() }
@@ -199,7 +199,7 @@ fn charts(comparison: &Comparison) -> Vec<Chart> {
         of_sweeps("Produce p99 against throughput", |step| step.latency.p99_ms),
     ];
     if let Some(rate) = comparison.common_rate {
-        let title = |name: &str| format!("{name} at {} records/s", number(rate));
+        let title = |name: &str| format!("{name} at {} records/s", significant(rate));
         let percentiles = |name: &str| Chart::new(title(name), PERCENTILE_CAPTION, Scale::Percentile, Scale::Latency);
         charts.extend([
             of_runs(percentiles("Produce latency"), |run| curve(latency_named(run, "produce"))),

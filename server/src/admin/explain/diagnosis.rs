@@ -1,5 +1,7 @@
 //! Selects the rules for a subject, and sums up their findings.
 
+use units::count;
+
 use super::command::Subject;
 use super::facts::{Facts, NodeState};
 use super::finding::{Cause, Explanation, Finding, Severity};
@@ -7,7 +9,6 @@ use super::nodes::Impact;
 use super::words::{capitalized, count_is, join};
 use super::{groups, handovers, mirrors, nodes, partitions, slow};
 use crate::admin::groups::GroupKind;
-use crate::admin::units::count;
 
 /// Explains `subject`. `facts` has exactly the partitions and groups that matter for it.
 pub(in crate::admin) fn diagnose(facts: &Facts, subject: &Subject) -> Explanation {

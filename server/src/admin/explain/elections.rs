@@ -2,11 +2,11 @@
 
 use corelog_broker::stats::summary::{Election, LogEnd};
 use engine_control::controller::contests::CONTEST_TIMEOUT;
+use units::{duration, number};
 
 use super::finding::{Cause, Finding};
 use super::partitions::Partition;
 use super::words::{agree, capitalized, nodes};
-use crate::admin::units::{duration, number};
 
 impl Partition<'_> {
     /// Returns the finding for a partition without a leader in which being electable is not enough to lead: after a

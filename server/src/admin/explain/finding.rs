@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
+use units::count;
 
 use super::command::{Command, Subject};
 use super::words::join;
 use crate::admin::metadata::TopicPartition;
-use crate::admin::units::count;
 
 /// The most findings in an explanation, and the most partitions that one finding lists.
 const MAX_LISTED: usize = 100;

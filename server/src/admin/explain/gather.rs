@@ -11,6 +11,7 @@ use corelog_broker::stats::report::NodeStatsRequest;
 use engine::mirror::api::{MirrorStatus, State, TopicStatus};
 use engine_coordinator::coordinator::CoordinatorKind;
 use engine_metadata::metadata::configs::topic_configs::READ_ONLY;
+use units::count;
 use wire::protocol::ErrorCode;
 use wire::protocol::messages::describe_topic_partitions::{
     DescribeTopicPartitionsRequest, RequestCursor, TopicRequest,
@@ -33,7 +34,6 @@ use crate::admin::quorum::Quorum;
 use crate::admin::reader::{ReadOptions, RecordReader};
 use crate::admin::records::RecordFilter;
 use crate::admin::routing::in_parallel;
-use crate::admin::units::count;
 
 /// The time between two readings of the replicas' sizes, unless a group is observed for longer.
 const REPLICA_OBSERVATION: Duration = Duration::from_secs(2);

@@ -12,6 +12,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use units::{count, duration, number};
+
 use super::command::Command;
 use super::facts::{Facts, GroupFacts};
 use super::finding::{Cause, Finding, Severity};
@@ -19,7 +21,6 @@ use super::partitions;
 use super::words::{about, agree, count_is, join, millis};
 use crate::admin::groups::{GroupDescription, GroupKind, GroupMember, GroupPartition, LagTrend};
 use crate::admin::metadata::TopicPartition;
-use crate::admin::units::{count, duration, number};
 
 const REBALANCE_STATES: [&str; 4] = ["PreparingRebalance", "CompletingRebalance", "Assigning", "Reconciling"];
 /// A rebalance blocks the whole group, so it counts as stuck after this time at the latest.

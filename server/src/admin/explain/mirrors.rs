@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 
 use engine::mirror::api::{MirrorStatus, PartitionStatus, State, Stop, StopReason};
+use units::count;
 
 use super::command::{Command, Subject};
 use super::facts::{Facts, MirrorFacts};
 use super::finding::{Cause, Finding};
 use super::words::{agree, capitalized, count_is, join, millis};
 use crate::admin::metadata::TopicPartition;
-use crate::admin::units::count;
 
 /// Returns the findings about the cluster, a topic or a partition.
 pub(super) fn diagnose(facts: &Facts, subject: &Subject) -> Vec<Finding> {

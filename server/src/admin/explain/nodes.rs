@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use corelog_broker::iops_monitor::iops_remedy;
+use units::{count, number, size};
 
 use super::command::{Command, Subject};
 use super::facts::{Controller, DirFacts, Facts, NodeFacts, NodeState};
@@ -12,7 +13,6 @@ use super::partitions::{self, Partition};
 use super::slow;
 use super::words::{about, agree, capitalized, count_is, join, millis, nodes};
 use crate::admin::metadata::TopicPartition;
-use crate::admin::units::{count, number, size};
 
 /// A disk is nearly full if less than this percentage is free.
 const NEARLY_FULL_PERCENT: i64 = 10;

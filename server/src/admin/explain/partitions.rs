@@ -3,6 +3,7 @@
 use engine_control::controller::operations::api::OperationStatus;
 use engine_metadata::metadata::degraded::MIN_COPIES;
 use engine_metadata::metadata::is_internal;
+use units::{count, duration, number, size};
 
 use super::command::{Command, Subject};
 use super::facts::{Controller, Facts, LatestOffset, NodeState, PartitionFacts};
@@ -10,7 +11,6 @@ use super::finding::{Cause, Finding};
 use super::words::{about, agree, capitalized, count_is, join, millis, nodes};
 use crate::admin::metadata::TopicPartition;
 use crate::admin::transactions::{OpenTransaction, Owner};
-use crate::admin::units::{count, duration, number, size};
 
 /// The factor by which a finding suggests to raise a throttle.
 const THROTTLE_FACTOR: u64 = 2;

@@ -1,12 +1,12 @@
 //! The rules for slow and degraded nodes.
 
 use corelog_broker::stats::summary::Slowness;
+use units::count;
 
 use super::command::Command;
 use super::facts::{Facts, NodeState};
 use super::finding::{Cause, Finding};
 use super::words::{about, agree};
-use crate::admin::units::count;
 
 /// Returns the finding that node `id` is slow or degraded. Its counts cover the partitions in `facts`.
 pub(super) fn diagnose(facts: &Facts, id: i32) -> Option<Finding> {

@@ -3,13 +3,14 @@
 //! Only a node that is known to be up counts as a survivor. The prediction is about the present, and reserves nothing:
 //! two callers can each be told that their node may stop.
 
+use units::count;
+
 use super::command::{Command, Subject};
 use super::facts::{Facts, NodeState};
 use super::finding::{Cause, Explanation, Finding};
 use super::nodes::{can_vote, no_quorum};
 use super::partitions::{self, Partition};
 use super::words::{agree, capitalized, nodes};
-use crate::admin::units::count;
 
 /// Returns the reasons against stopping all of `ids` together. The result is healthy if there are none.
 pub(super) fn check(facts: &Facts, ids: &[i32]) -> Explanation {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::time::Duration;
 
-use crate::admin::units::{count, duration, number};
+use units::{count, duration, number};
 
 /// The most items that a sentence names.
 const MAX_NAMED: usize = 4;

@@ -7,9 +7,9 @@ use indicatif::{HumanBytes, ProgressBar};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use units::count;
 
 use super::Survey;
-use crate::admin::units::count;
 use crate::admin::{AdminClient, Target};
 use crate::cli::args::{ClientArgs, ConfirmArgs, ask};
 use crate::cli::outcome::{Failure, with_period};

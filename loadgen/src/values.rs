@@ -1,4 +1,4 @@
-//! Parses and formats durations, sizes, counts and lists.
+//! Parsers for the values of options and workloads, and lists of indexes.
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
@@ -13,7 +13,7 @@ pub(crate) const MAX_DURATION: Duration = Duration::from_secs(30 * 86_400);
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let duration = match text.parse() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
-        Err(_) => humantime::parse_duration(text).ok(),
+        Err(_) => units::parse_duration(text),
     };
     let duration = duration.filter(|&duration| duration <= MAX_DURATION);
     duration.ok_or_else(|| "expected a duration of up to 30 days, such as 500ms, 30s or 5m".into())
@@ -41,7 +41,7 @@ pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
 
 /// Parses a size or a count: `100`, `50k`, `64KiB` or `2GB`.
 pub(crate) fn parse_size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
-    let size = parse_size::parse_size(text).map_err(|_| "expected a number, such as 100, 50k, 64KiB or 2GB")?;
+    let size = units::parse_decimal_size(text).ok_or("expected a number, such as 100, 50k, 64KiB or 2GB")?;
     T::try_from(size).map_err(|_| "the number is too large".into())
 }
 
@@ -82,54 +82,6 @@ impl FromStr for IndexList {
     }
 }
 
-/// Formats a number with at least three significant digits, and at most three decimals.
-pub(crate) fn number(value: f64) -> String {
-    match value.abs() {
-        0.0 | 99.95.. => count(value),
-        9.995.. => format!("{value:.1}"),
-        0.9995.. => format!("{value:.2}"),
-        _ => format!("{value:.3}"),
-    }
-}
-
-/// Like [`number`], with a dash for a value that was not measured.
-pub(crate) fn optional(value: Option<f64>) -> String {
-    value.map_or_else(|| "-".into(), number)
-}
-
-/// Formats a whole number with thousands separators.
-pub(crate) fn count(value: f64) -> String {
-    indicatif::HumanCount(value.round() as u64).to_string()
-}
-
-/// Formats a number for an axis: `0.5`, `20k`, `1.5M`.
-pub(crate) fn short(value: f64) -> String {
-    let (scale, suffix) =
-        [(1e9, "G"), (1e6, "M"), (1e3, "k")].into_iter().find(|(scale, _)| value >= *scale).unwrap_or((1.0, ""));
-    format!("{}{suffix}", (value / scale * 1e3).round() / 1e3)
-}
-
-/// Formats milliseconds for an axis: `200 µs`, `5 ms`, `1 s`.
-pub(crate) fn short_ms(ms: f64) -> String {
-    match ms {
-        999.5.. => format!("{} s", short(ms / 1e3)),
-        0.9995.. => format!("{} ms", short(ms)),
-        _ => format!("{} µs", short(ms * 1e3)),
-    }
-}
-
-/// Formats a size in decimal units.
-pub(crate) fn bytes(value: u64) -> String {
-    let units = [(1e12, "TB"), (1e9, "GB"), (1e6, "MB")];
-    let (scale, unit) = units.into_iter().find(|(scale, _)| value as f64 >= *scale).unwrap_or((1e3, "kB"));
-    format!("{} {unit}", number(value as f64 / scale))
-}
-
-/// Formats a share from 0 to 1, such as `85%`.
-pub(crate) fn percent(share: f64) -> String {
-    format!("{:.0}%", share * 100.0)
-}
-
 /// Formats `CPU 3` or `CPUs 0-3,8`, without repeats.
 pub(crate) fn cpu_list(cpus: impl IntoIterator<Item = usize>) -> String {
     let cpus = Vec::from_iter(BTreeSet::from_iter(cpus));
@@ -138,11 +90,6 @@ pub(crate) fn cpu_list(cpus: impl IntoIterator<Item = usize>) -> String {
         _ => range[0].to_string(),
     });
     format!("CPU{} {}", if cpus.len() == 1 { "" } else { "s" }, Vec::from_iter(ranges).join(","))
-}
-
-/// Formats `1 topic` or `2 topics`.
-pub(crate) fn plural(n: usize, noun: &str) -> String {
-    format!("{} {noun}{}", count(n as f64), if n == 1 { "" } else { "s" })
 }
 
 #[cfg(test)]

@@ -10,9 +10,10 @@ use std::net::SocketAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-use corelog_broker::security::sasl::scram::{self, Login};
+use corelog_broker::security::sasl::scram;
 use corelog_broker::security::tokens;
 use engine::node::BypassPolicy;
+use engine_client::scram::Login;
 use engine_metadata::metadata::acls::{Operation, PatternType, Permission, ResourceType};
 use engine_metadata::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
 use engine_metadata::metadata::scram::ScramMechanism::Sha256;

@@ -11,10 +11,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use corelog_broker::addresses::host_and_port;
-use credentials::client::{Credentials, Password, Sasl};
+use credentials::client::{Credentials, Sasl};
 use credentials::properties::{self, Configs};
 use credentials::stores::read_file;
 use engine::mirror::{SourceConfig, SourceConfigs};
+use engine_client::sasl::Password;
 use engine_client::security::Security;
 use engine_metadata::metadata::mirrors::check_name;
 

@@ -1,7 +1,7 @@
 //! A small Kafka client on the runtime's `Io`: connections, authentication, metadata, coordinators and retries.
 //!
-//! loadgen and mirrors are built on this client, and the admin client shares its SCRAM steps. The client works with any Kafka
-//! broker, so it must not know Corelog's storage, metadata or private APIs.
+//! loadgen and mirrors are built on this client, and the admin client shares its SASL steps. The client works with any
+//! Kafka broker, so it must not know Corelog's storage, metadata or private APIs.
 //!
 //! Start from [`Cluster`], which says how to reach the brokers. Each thread makes one [`Client`] from it, which opens
 //! [`Connection`]s.

@@ -1,5 +1,4 @@
-//! The client's messages of a SCRAM exchange (RFC 5802). This module does no I/O, so the blocking admin client uses it
-//! too.
+//! The client's messages of a SCRAM exchange (RFC 5802).
 
 use std::num::NonZeroU32;
 

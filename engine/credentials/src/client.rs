@@ -3,8 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use engine_client::sasl;
-use engine_runtime::scram::ScramMechanism;
+use engine_client::sasl::{self, Mechanism, Password};
 use rustls::crypto::aws_lc_rs;
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, RootCertStore};
@@ -35,24 +34,10 @@ pub enum Sasl {
 impl From<Sasl> for sasl::Credentials {
     fn from(sasl: Sasl) -> sasl::Credentials {
         match sasl {
-            Sasl::Password(Password { scram, user, password, is_token }) => {
-                sasl::Credentials::Password(sasl::Password { scram, user, password, is_token })
-            }
+            Sasl::Password(password) => sasl::Credentials::Password(password),
             Sasl::OAuth(source) => sasl::Credentials::OAuth(Arc::new(move || source.first_message())),
         }
     }
-}
-
-/// A login with SASL PLAIN or SCRAM.
-pub struct Password {
-    /// `None` selects PLAIN.
-    pub scram: Option<ScramMechanism>,
-    /// The name without the prefix `User:`, or the id of a delegation token.
-    pub user: String,
-    /// The password, or the token's HMAC.
-    pub password: String,
-    /// True if `user` is the id of a delegation token (KIP-48).
-    pub is_token: bool,
 }
 
 impl Credentials {
@@ -93,11 +78,10 @@ impl Credentials {
 }
 
 fn password(configs: &Configs) -> Option<Password> {
-    let scram = match StoreConfigs::text(&configs, "sasl.mechanism")? {
-        "PLAIN" => None,
-        "SCRAM-SHA-256" => Some(ScramMechanism::Sha256),
-        "SCRAM-SHA-512" => Some(ScramMechanism::Sha512),
-        _ => return None,
+    let scram = match Mechanism::from_name(StoreConfigs::text(&configs, "sasl.mechanism")?)? {
+        Mechanism::Plain => None,
+        Mechanism::Scram(scram) => Some(scram),
+        Mechanism::OAuthBearer => return None,
     };
     let mut options = LoginModule::parse(StoreConfigs::text(&configs, "sasl.jaas.config")?)?.options;
     let is_token = options.get("tokenauth").is_some_and(|is| is == "true");

@@ -79,7 +79,7 @@ impl TokenSource {
     /// # Errors
     /// As [`TokenSource::token`].
     pub fn first_message(&self) -> Result<Vec<u8>, String> {
-        Ok(format!("n,,\x01auth=Bearer {}\x01{}\x01", self.token()?, self.extensions).into())
+        Ok(engine_client::sasl::oauth_message(&self.token()?, &self.extensions))
     }
 
     /// Returns an access token. A token is used for half of its lifetime. Getting the next one blocks for up to ten

@@ -9,12 +9,11 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use corelog_broker::addresses::host_and_port;
 use corelog_broker::handlers::api_versions::CORELOG_SOFTWARE_NAME;
-use corelog_broker::security::sasl::Mechanism;
-use corelog_broker::security::sasl::scram::Login;
 use corelog_broker::security::tls::describe_io_error;
-use credentials::client::{Credentials, Password, Sasl};
+use credentials::client::{Credentials, Sasl};
 use credentials::oauth::TokenSource;
 use engine_client::connection::{HTTP_PORT_ERROR, HTTP_RESPONSE};
+use engine_client::sasl::{Mechanism, Password, Step};
 use engine_metadata::metadata::brokers::address;
 use engine_metadata::metadata::features::CORELOG_VERSION;
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -284,7 +283,7 @@ impl Connection {
         let failed = |reason| AdminError::new(ErrorKind::Unauthenticated, format!("The login failed: {reason}"));
         let message = source.first_message().map_err(failed)?;
         self.choose_mechanism(Mechanism::OAuthBearer, deadline)?;
-        let challenge = self.token(message, deadline).map_err(|error| match error.kind {
+        self.take_steps(Step::with_oauth(message), deadline, failed).map_err(|error| match error.kind {
             ErrorKind::Unreachable => {
                 let address = &self.address;
                 let text = format!(
@@ -294,31 +293,27 @@ impl Connection {
                 AdminError::new(ErrorKind::Unreachable, text)
             }
             _ => error,
-        })?;
-        let reason = String::from_utf8_lossy(&challenge);
-        match challenge.is_empty() {
-            true => Ok(()),
-            false => Err(failed(format!("the broker rejects the OAuth token ({reason:.200}); its log has the reason"))),
-        }
+        })
     }
 
     fn log_in(&mut self, password: &Password, deadline: Instant) -> AdminResult<()> {
-        let Password { scram, user, password, is_token } = password;
-        let mechanism = scram.map_or(Mechanism::Plain, Mechanism::Scram);
-        self.choose_mechanism(mechanism, deadline)?;
-        let Mechanism::Scram(mechanism) = mechanism else {
-            return self.token(format!("\0{user}\0{password}").into(), deadline).map(drop);
-        };
-        let login = Login::new(mechanism, user, *is_token, &Uuid(random_bytes()?).to_string());
-        let unverified = AdminError::new(
-            ErrorKind::Unauthenticated,
-            format!(
-                "SCRAM authentication failed: the broker at {} did not prove that it knows the password",
-                self.address
-            ),
+        self.choose_mechanism(password.mechanism(), deadline)?;
+        let first = Step::with_password(password, &Uuid(random_bytes()?).to_string());
+        let unverified = format!(
+            "SCRAM authentication failed: the broker at {} did not prove that it knows the password",
+            self.address
         );
-        let (last, verifier) = login.last(&self.token(login.first(), deadline)?, password).ok_or(unverified.clone())?;
-        if self.token(last, deadline)? == verifier { Ok(()) } else { Err(unverified) }
+        self.take_steps(first, deadline, |_| AdminError::new(ErrorKind::Unauthenticated, unverified.clone()))
+    }
+
+    /// Completes a login. `failed` gets the reason if a step does not accept the broker's reply.
+    fn take_steps(&mut self, first: Step, deadline: Instant, failed: impl Fn(String) -> AdminError) -> AdminResult<()> {
+        let mut next = Some(first);
+        while let Some(step) = next {
+            let reply = self.token(step.message.clone(), deadline)?;
+            next = step.advance(&reply).map_err(|error| failed(error.to_string()))?;
+        }
+        Ok(())
     }
 
     fn token(&mut self, token: Vec<u8>, deadline: Instant) -> AdminResult<Vec<u8>> {

@@ -2,7 +2,8 @@
 
 use std::cell::Cell;
 
-use corelog_broker::security::sasl::{Mechanism, scram};
+use corelog_broker::security::sasl::scram;
+use engine_client::sasl::Mechanism;
 use engine_metadata::metadata::scram::ScramMechanism;
 use serde::{Serialize, Serializer};
 use wire::protocol::messages::alter_user_scram_credentials::{

@@ -17,8 +17,8 @@ use corelog_broker::security::caller::Caller;
 use corelog_broker::security::listener::Listener;
 use corelog_broker::security::node::{HTTP_LISTENER, Security};
 use corelog_broker::security::principal::{ANONYMOUS, principal_of};
-use corelog_broker::security::sasl::scram::Login;
-use corelog_broker::security::sasl::{Exchange, Identity, Mechanism, Sasl, SaslContext, SaslFailure, SaslStep};
+use corelog_broker::security::sasl::{Exchange, Identity, Sasl, SaslContext, SaslFailure, SaslStep};
+use engine_client::sasl::{Mechanism, Password, Step, oauth_message};
 use engine_metadata::metadata::brokers::EndpointType;
 use engine_metadata::metadata::image::MetadataImage;
 use engine_metadata::metadata::quotas;
@@ -360,22 +360,22 @@ fn exchange(
     sasl: &Sasl,
     context: &SaslContext<'_>,
 ) -> Option<Result<Identity, SaslFailure>> {
-    let start = |message: &[u8]| Exchange::Started(mechanism).step(message, sasl, context);
-    let (step, _) = match (mechanism, secret) {
-        (Mechanism::OAuthBearer, Secret::Token(token)) => {
-            start(format!("n,,\x01auth=Bearer {token}\x01\x01").as_bytes())
-        }
-        (Mechanism::Plain, Secret::Password { user, password }) => start(format!("\0{user}\0{password}").as_bytes()),
-        (Mechanism::Scram(scram), Secret::Password { user, password }) => {
-            let login = Login::new(scram, user, false, &format!("{:x}", (context.random)()));
-            match start(&login.first()) {
-                (SaslStep::Challenge(challenge), Some(exchange)) => {
-                    exchange.step(&login.last(&challenge, password).unwrap_or_default().0, sasl, context)
-                }
-                failed => failed,
-            }
-        }
+    let with_password = |scram, user: &str, password: &str| {
+        let password = Password { scram, user: user.to_owned(), password: password.to_owned(), is_token: false };
+        Step::with_password(&password, &format!("{:x}", (context.random)()))
+    };
+    let first = match (mechanism, secret) {
+        (Mechanism::OAuthBearer, Secret::Token(token)) => Step::with_oauth(oauth_message(token, "")),
+        (Mechanism::Plain, Secret::Password { user, password }) => with_password(None, user, password),
+        (Mechanism::Scram(scram), Secret::Password { user, password }) => with_password(Some(scram), user, password),
         _ => return None,
+    };
+    let (step, _) = match Exchange::Started(mechanism).step(&first.message, sasl, context) {
+        (SaslStep::Challenge(challenge), Some(exchange)) => {
+            let last = first.advance(&challenge).ok().flatten();
+            exchange.step(&last.map(|step| step.message).unwrap_or_default(), sasl, context)
+        }
+        ended => ended,
     };
     Some(match step {
         SaslStep::Done(_, identity) => Ok(identity),

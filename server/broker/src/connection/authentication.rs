@@ -8,6 +8,7 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_client::sasl::Mechanism;
 use engine_runtime::io::{Instant, Stream};
 use rustls::ServerConnection;
 use wire::protocol::messages::sasl_authenticate::{SaslAuthenticateRequest, SaslAuthenticateResponse};
@@ -22,7 +23,7 @@ use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::audit::Actor;
 use crate::security::preauth::HandshakeSlot;
 use crate::security::principal::{ANONYMOUS, principal_of};
-use crate::security::sasl::{Exchange, Identity, Mechanism, Sasl, SaslContext, SaslFailure, SaslStep};
+use crate::security::sasl::{Exchange, Identity, Sasl, SaslContext, SaslFailure, SaslStep};
 use crate::security::scope::CENTURY;
 use crate::{handlers, limits};
 

@@ -12,41 +12,12 @@ pub mod scram;
 
 use std::time::Duration;
 
+use engine_client::sasl::Mechanism;
 use engine_metadata::metadata::image::MetadataImage;
-use engine_metadata::metadata::scram::ScramMechanism;
 
 use super::jaas::{self, JaasSources};
 use super::scope::Scope;
 use super::tokens::TokenKey;
-
-/// A supported SASL mechanism.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mechanism {
-    /// PLAIN (RFC 4616).
-    Plain,
-    /// SCRAM (RFC 5802 and RFC 7677).
-    Scram(ScramMechanism),
-    /// OAUTHBEARER (RFC 7628).
-    OAuthBearer,
-}
-
-impl Mechanism {
-    /// Parses a mechanism name. The match is case-sensitive.
-    pub fn from_name(name: &str) -> Option<Mechanism> {
-        let scram = [ScramMechanism::Sha256, ScramMechanism::Sha512].map(Mechanism::Scram);
-        [Mechanism::Plain, Mechanism::OAuthBearer].into_iter().chain(scram).find(|mechanism| mechanism.name() == name)
-    }
-
-    /// Returns the mechanism's IANA name, such as `SCRAM-SHA-256`.
-    pub fn name(self) -> &'static str {
-        match self {
-            Mechanism::Plain => "PLAIN",
-            Mechanism::Scram(ScramMechanism::Sha256) => "SCRAM-SHA-256",
-            Mechanism::Scram(ScramMechanism::Sha512) => "SCRAM-SHA-512",
-            Mechanism::OAuthBearer => "OAUTHBEARER",
-        }
-    }
-}
 
 /// The SASL settings of one listener.
 pub struct Sasl {

@@ -7,7 +7,6 @@
 use std::num::NonZeroU32;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-pub use engine_client::scram::Login;
 use engine_client::scram::salted_password;
 use engine_control::controller::scram::{MIN_ITERATIONS, SaltedPassword};
 use engine_metadata::metadata::scram::{ScramCredential, ScramMechanism};
@@ -177,6 +176,7 @@ pub fn salted(mechanism: ScramMechanism, password: &str, random: &dyn Fn() -> u6
 #[cfg(test)]
 mod tests {
     use ScramMechanism::Sha256;
+    use engine_client::scram::Login;
     use engine_metadata::metadata::image::MetadataImage;
 
     use super::*;

@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use engine_runtime::io::Io;
 use engine_runtime::limits::DISK_READ_BYTES;
+use engine_runtime::stats::DiskWork;
 use wire::record::batch::batches;
 
 use crate::log::partition::SharedLog;
-use crate::log::partition::reader::{self, OpenSegments, ReadOutcome};
+use crate::log::partition::reader::{self, OpenSegments, ReadBounds, ReadOutcome};
 
 /// The limit on one read. During startup, the memory for an oversized batch may never become free.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
@@ -47,7 +48,7 @@ async fn scan_from(
     let mut offset = decided.max(log.borrow().log_start_offset());
     let end = log.borrow().durable_end_offset();
     while !producers.is_empty() {
-        let read = reader::read(io, log, opened, offset, end, DISK_READ_BYTES, true);
+        let read = reader::read(io, log, opened, ReadBounds::new(offset..end, DISK_READ_BYTES, DiskWork::Urgent));
         let ReadOutcome::Batches(chunks) = io.timeout(READ_TIMEOUT, read).await.ok_or(io::ErrorKind::TimedOut)?? else {
             return Err(io::Error::other(format!("the record at offset {offset} is corrupt")));
         };

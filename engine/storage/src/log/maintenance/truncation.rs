@@ -31,7 +31,7 @@ use super::scan::Scan;
 use crate::log::journal::{DiskFailure, Journal};
 use crate::log::partition::activity::Activity;
 use crate::log::partition::open_files::OpenFileSlots;
-use crate::log::partition::reader::{self, OpenSegments, ReadOutcome};
+use crate::log::partition::reader::{self, OpenSegments, ReadBounds, ReadOutcome};
 use crate::log::partition::{Log, RetainedPrefix, SharedLog, directory, drain};
 use crate::log::producers::changes::ProducerChanges;
 use crate::log::producers::state::ProducerStates;
@@ -259,8 +259,8 @@ async fn read_retained_batches(
 ) -> io::Result<Option<Chunk>> {
     let (mut bytes, mut end_offset) = (BytesMut::new(), offsets.start);
     while end_offset < offsets.end {
-        let found =
-            reader::read(context.io, log, context.opened, end_offset, offsets.end, CHECKSUM_RANGE_BYTES, true).await?;
+        let bounds = ReadBounds::new(end_offset..offsets.end, CHECKSUM_RANGE_BYTES, DiskWork::Urgent);
+        let found = reader::read(context.io, log, context.opened, bounds).await?;
         let ReadOutcome::Batches(chunks) = found else { return Err(CorruptAt(end_offset).into()) };
         let Some(last) = chunks.last().and_then(|chunk| batches(chunk).flatten().last()) else { break };
         end_offset = last.last_offset() + 1;

@@ -15,6 +15,7 @@ mod sequential_tests;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
@@ -52,20 +53,26 @@ const MAX_READ_BYTES_IN_FLIGHT: usize = 2 * DISK_READ_BYTES;
 /// The batches that a read asks for; see [`read`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ReadBounds {
+    /// The first batch contains this offset, which must be within the log.
     pub offset: i64,
+    /// The last batch ends at or before this offset.
     pub end_offset: i64,
     pub max_bytes: usize,
+    /// If true, the first batch is returned even if it exceeds `max_bytes`.
     pub at_least_one: bool,
     pub wait_policy: WaitPolicy,
-    /// The class of the disk reads in the device's scheduler.
+    /// The class of the disk reads in the device's scheduler. A [`DiskWork::Urgent`] read bypasses the [`ReadCache`],
+    /// because it must not wait for another reader's turn in the scheduler.
     pub work: DiskWork,
 }
 
-/// Whether a read uses and fills the core's [`ReadCache`].
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum CacheUse {
-    Shared,
-    Bypassed,
+impl ReadBounds {
+    /// Returns the bounds of a reader that takes at least one batch, and that can wait for an oversized one.
+    #[inline]
+    pub(crate) fn new(offsets: Range<i64>, max_bytes: usize, work: DiskWork) -> ReadBounds {
+        let Range { start: offset, end: end_offset } = offsets;
+        ReadBounds { offset, end_offset, max_bytes, at_least_one: true, wait_policy: WaitPolicy::Unlimited, work }
+    }
 }
 
 /// The result of reading a log.
@@ -353,42 +360,12 @@ pub(crate) fn is_in_memory(log: &Log, offset: i64) -> bool {
     offset >= log.compacted_end() && log.tail.start_offset().is_some_and(|start| start <= offset)
 }
 
-/// Reads complete batches, starting with the one that contains `offset` and ending at or before `end_offset`, up to
-/// `max_bytes`. With `at_least_one`, the first batch is returned even if it is larger. `offset` must be within the log.
-/// A read from disk is [`DiskWork::Urgent`].
+/// Reads the complete batches within `bounds`.
 pub(crate) async fn read(
     io: &Io,
     log: &SharedLog,
     opened: &OpenSegments,
-    offset: i64,
-    end_offset: i64,
-    max_bytes: usize,
-    at_least_one: bool,
-) -> io::Result<ReadOutcome> {
-    read_with(
-        io,
-        log,
-        opened,
-        ReadBounds {
-            offset,
-            end_offset,
-            max_bytes,
-            at_least_one,
-            wait_policy: WaitPolicy::Unlimited,
-            work: DiskWork::Urgent,
-        },
-        CacheUse::Bypassed,
-    )
-    .await
-}
-
-/// Like [`read`], but can use the read cache.
-async fn read_with(
-    io: &Io,
-    log: &SharedLog,
-    opened: &OpenSegments,
     bounds: ReadBounds,
-    cache_use: CacheUse,
 ) -> io::Result<ReadOutcome> {
     let ReadBounds { mut offset, end_offset, max_bytes, at_least_one, wait_policy, work } = bounds;
     if offset >= end_offset {
@@ -447,7 +424,7 @@ async fn read_with(
             continue;
         };
         let name = disk.segment.name();
-        match disk.run(io, opened, ReadBounds { offset, end_offset: visible_end, ..bounds }, cache_use, granted).await {
+        match disk.run(io, opened, ReadBounds { offset, end_offset: visible_end, ..bounds }, granted).await {
             // The segment was replaced by compaction or deleted by retention.
             Err(error) if error.kind() == io::ErrorKind::NotFound && !log.borrow().has_segment(name) => {
                 if offset < log.borrow().log_start_offset() {
@@ -650,7 +627,6 @@ impl DiskRead {
         io: &Io,
         opened: &OpenSegments,
         bounds: ReadBounds,
-        cache_use: CacheUse,
         granted: Option<(memory::Permit, usize)>,
     ) -> io::Result<SegmentRead> {
         let ReadBounds { offset, end_offset, max_bytes, at_least_one, work, .. } = bounds;
@@ -664,7 +640,7 @@ impl DiskRead {
         let Some(ranges) = self.select(&index, bounds) else {
             return Ok(SegmentRead::Found(ReadOutcome::Corrupt));
         };
-        let cache = Some(&opened.0.read_cache).filter(|_| cache_use == CacheUse::Shared);
+        let cache = if work == DiskWork::Urgent { None } else { Some(&opened.0.read_cache) };
         // Checksum ranges or their parts, with their bytes unless they are corrupt.
         let mut loaded: Vec<(ChecksumRange, Option<Bytes>)> = Vec::new();
         if let Some(cache) = cache {
@@ -823,8 +799,8 @@ pub(crate) async fn find_by_time(
             return Ok(None);
         };
         // A checksum range is always read in full, so request that much.
-        let ReadOutcome::Batches(chunks) = read(io, log, opened, from, end_offset, CHECKSUM_RANGE_BYTES, true).await?
-        else {
+        let bounds = ReadBounds::new(from..end_offset, CHECKSUM_RANGE_BYTES, DiskWork::Urgent);
+        let ReadOutcome::Batches(chunks) = read(io, log, opened, bounds).await? else {
             return Ok(Some(TimedOffset { timestamp: target, offset: from, leader_epoch: -1 }));
         };
         if chunks.is_empty() {
@@ -884,8 +860,8 @@ pub(crate) async fn greatest_timestamp(
     while offset < end_offset && greatest != Some(i64::MAX) {
         let target = greatest.map_or(i64::MIN, |greatest| greatest + 1);
         let Some(from) = next_candidate(io, log, opened, offset, target).await? else { break };
-        let ReadOutcome::Batches(chunks) = read(io, log, opened, from, end_offset, CHECKSUM_RANGE_BYTES, true).await?
-        else {
+        let bounds = ReadBounds::new(from..end_offset, CHECKSUM_RANGE_BYTES, DiskWork::Urgent);
+        let ReadOutcome::Batches(chunks) = read(io, log, opened, bounds).await? else {
             offset = end_of_corruption(io, log, opened, from).await?.max(from + 1);
             continue;
         };

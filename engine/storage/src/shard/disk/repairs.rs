@@ -16,6 +16,7 @@ use bytes::Bytes;
 use engine_runtime::io::fault::DiskFault;
 use engine_runtime::io::local::Notify;
 use engine_runtime::limits::DISK_READ_BYTES;
+use engine_runtime::stats::DiskWork;
 use wire::record::batch::batches;
 
 use super::LogStore;
@@ -23,7 +24,7 @@ use super::corruption_log::{CorruptionLog, Unrepaired};
 use crate::log::PartitionId;
 use crate::log::maintenance::repair::{self, RangeStatus, RepairRegion};
 use crate::log::partition::SharedLog;
-use crate::log::partition::reader::{self, ReadOutcome};
+use crate::log::partition::reader::{self, ReadBounds, ReadOutcome};
 use crate::shard::context::ShardContext;
 use crate::shard::context::upcalls::{RequestRouter, Upcall};
 use crate::shard::message::{RepairRange, Reply, Request};
@@ -242,16 +243,12 @@ impl Repairs {
         let (mut chunks, mut next, mut left) = (Vec::new(), base_offset, bytes as usize);
         while left > 0
             && let Some(log) = self.log_to_copy(id).filter(|log| end_offset <= log.borrow().durable_end_offset())
-            && let Ok(ReadOutcome::Batches(read)) = reader::read(
-                &self.context.io,
-                &log,
-                &self.store.open_segments,
-                next,
-                end_offset,
-                left,
-                chunks.is_empty(),
-            )
-            .await
+            && let bounds = (ReadBounds {
+                at_least_one: chunks.is_empty(),
+                ..ReadBounds::new(next..end_offset, left, DiskWork::Urgent)
+            })
+            && let Ok(ReadOutcome::Batches(read)) =
+                reader::read(&self.context.io, &log, &self.store.open_segments, bounds).await
             && let Some(last) = read.last().and_then(|chunk| batches(chunk).flatten().last())
         {
             next = last.last_offset() + 1;

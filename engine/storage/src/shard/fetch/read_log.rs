@@ -22,31 +22,19 @@ impl Fetcher {
         let reads_nothing = offset >= end_offset || (max_bytes == 0 && !at_least_one);
         let needs_disk = !reads_nothing && !reader::is_in_memory(&log.borrow(), offset);
         let read = async || {
-            let opened = &self.store.open_segments;
-            match needs_disk {
-                true => self.read_in_catch_up_task(log, bounds).await,
-                false => reader::read(&self.context.io, log, opened, offset, end_offset, max_bytes, at_least_one).await,
+            if needs_disk {
+                return self.read_in_catch_up_task(log, bounds).await;
             }
+            let bounds = ReadBounds { wait_policy: WaitPolicy::Unlimited, work: DiskWork::Urgent, ..bounds };
+            reader::read(&self.context.io, log, &self.store.open_segments, bounds).await
         };
         let found = read().await;
         let may_retry = is_corrupt(&found) && self.report_corruption(log, offset, &found).await;
         if may_retry { Box::pin(read()).await } else { found }
     }
 
-    /// Like [`Fetcher::read_log`], for a reader that takes at least one batch, and that can wait for an oversized one.
-    pub(in crate::shard) async fn read_log_at_low_priority(
-        &self,
-        log: &SharedLog,
-        offset: i64,
-        end_offset: i64,
-        max_bytes: usize,
-        work: DiskWork,
-    ) -> io::Result<ReadOutcome> {
-        let wait_policy = WaitPolicy::Unlimited;
-        self.read_log(log, ReadBounds { offset, end_offset, max_bytes, at_least_one: true, wait_policy, work }).await
-    }
-
-    /// Like [`Fetcher::read_log_at_low_priority`], but a read from disk is urgent and runs in the calling task.
+    /// Like [`Fetcher::read_log`] with [`ReadBounds::new`], but a read from disk is urgent and runs in the calling
+    /// task.
     pub(in crate::shard) async fn read_log_urgently(
         &self,
         log: &SharedLog,
@@ -54,8 +42,8 @@ impl Fetcher {
         end_offset: i64,
         max_bytes: usize,
     ) -> io::Result<ReadOutcome> {
-        let read =
-            || reader::read(&self.context.io, log, &self.store.open_segments, offset, end_offset, max_bytes, true);
+        let bounds = ReadBounds::new(offset..end_offset, max_bytes, DiskWork::Urgent);
+        let read = || reader::read(&self.context.io, log, &self.store.open_segments, bounds);
         let found = read().await;
         let may_retry = is_corrupt(&found) && self.report_corruption(log, offset, &found).await;
         if may_retry { Box::pin(read()).await } else { found }

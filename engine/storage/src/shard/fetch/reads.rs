@@ -186,7 +186,8 @@ impl Fetcher {
             if log.borrow().tiers().is_remote(offset) {
                 if planted!(RemoteReadSkips) {
                     let start = log.borrow().log_start_offset();
-                    let found = self.read_log_at_low_priority(&log, start, end_offset, max_bytes, DiskWork::Read).await;
+                    let found =
+                        self.read_log(&log, ReadBounds::new(start..end_offset, max_bytes, DiskWork::Read)).await;
                     if let Ok(ReadOutcome::Batches(records)) = found {
                         return ReadPart { records, ..frame };
                     }

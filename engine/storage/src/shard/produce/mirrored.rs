@@ -17,7 +17,7 @@ use wire::record::control::{EndTransactionMarker, end_transaction_marker, is_rev
 use super::parking::CHECK_INTERVAL;
 use crate::log::CompactionBounds;
 use crate::log::partition::direct::QueueLevel;
-use crate::log::partition::reader::ReadOutcome;
+use crate::log::partition::reader::{ReadBounds, ReadOutcome};
 use crate::log::partition::replication::filler;
 use crate::shard::Shard;
 use crate::shard::context::upcalls::ReplicaEvents;
@@ -173,7 +173,7 @@ impl Shard {
         if log.borrow().log_start_offset() >= end {
             return Ok(None);
         }
-        let chunks = match self.fetcher.read_log_at_low_priority(&log, end - 1, end, 1, DiskWork::Read).await {
+        let chunks = match self.fetcher.read_log(&log, ReadBounds::new(end - 1..end, 1, DiskWork::Read)).await {
             Ok(ReadOutcome::Batches(chunks)) => chunks,
             Ok(ReadOutcome::Corrupt) => Vec::new(),
             _ => return Err(Refusal::Storage),

@@ -24,7 +24,7 @@ use crate::log::CompactionBounds;
 use crate::log::partition::SharedLog;
 use crate::log::partition::gaps;
 use crate::log::partition::lag;
-use crate::log::partition::reader::{self, ReadOutcome};
+use crate::log::partition::reader::{self, ReadBounds, ReadOutcome};
 use crate::shard::context::ShardContext;
 use crate::shard::context::upcalls::{RequestRouter, Upcall};
 use crate::shard::disk::LogStore;
@@ -288,7 +288,7 @@ impl LagReader {
         let is_decided = from < stable_end;
         let end = if is_decided { stable_end } else { end };
         let gap_end = gaps::end_of_gap_if_empty(&log.borrow(), from..end);
-        let found = self.fetcher.read_log_at_low_priority(log, from, end, SEARCH_READ_BYTES, DiskWork::Read).await;
+        let found = self.fetcher.read_log(log, ReadBounds::new(from..end, SEARCH_READ_BYTES, DiskWork::Read)).await;
         let ReadOutcome::Batches(chunks) = found.ok()? else { return None };
         yield_budget.spend(chunks.iter().map(|chunk| chunk.len()).sum::<usize>() / BYTES_PER_COST).await;
         let all = || chunks.iter().flat_map(|chunk| batches(chunk)).flatten();

@@ -12,6 +12,7 @@ use engine_runtime::io::local::Notify;
 use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
 use engine_runtime::limits::{MIN_MEMORY_PER_CORE, segment_descriptors};
 use engine_runtime::memory::MemoryBudget;
+use engine_runtime::stats::DiskWork;
 use wire::protocol::Uuid;
 use wire::record::BatchBuilder;
 
@@ -19,7 +20,7 @@ use super::*;
 use crate::log::PartitionId;
 use crate::log::journal::commit_group::{Entry, EntryKind};
 use crate::log::partition::directory::PARTITION_METADATA;
-use crate::log::partition::reader::{self, OpenSegments, ReadOutcome};
+use crate::log::partition::reader::{self, OpenSegments, ReadBounds, ReadOutcome};
 use crate::log::partition::undrained::UndrainedTotal;
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
 
@@ -92,9 +93,9 @@ impl Fixture {
         let log = self.log.clone();
         let end = self.next_offset;
         let opened = OpenSegments::new(&segment_descriptors(None, 1), &MemoryBudget::new(MIN_MEMORY_PER_CORE));
-        let found = self
-            .world
-            .block_on(self.node, |io| async move { reader::read(&io, &log, &opened, offset, end, 1, true).await });
+        let found = self.world.block_on(self.node, |io| async move {
+            reader::read(&io, &log, &opened, ReadBounds::new(offset..end, 1, DiskWork::Urgent)).await
+        });
         Ok(match found? {
             ReadOutcome::Corrupt => None,
             ReadOutcome::TooLarge | ReadOutcome::AwaitsMemory => unreachable!("the read returns at least one batch"),

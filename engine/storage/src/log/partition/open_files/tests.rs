@@ -8,6 +8,7 @@ use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
 use engine_runtime::io::{Class, OpenMode};
 use engine_runtime::limits::{MIN_MEMORY_PER_CORE, segment_descriptors};
 use engine_runtime::memory::MemoryBudget;
+use engine_runtime::stats::DiskWork;
 use wire::protocol::Uuid;
 use wire::record::BatchBuilder;
 use wire::record::batch::set_base_offset;
@@ -15,7 +16,7 @@ use wire::record::batch::set_base_offset;
 use super::*;
 use crate::log::PartitionId;
 use crate::log::journal::commit_group::{Entry, EntryKind};
-use crate::log::partition::reader::{self, OpenSegments, ReadOutcome};
+use crate::log::partition::reader::{self, OpenSegments, ReadBounds, ReadOutcome};
 use crate::log::recovery::log_checkpoint::LogCheckpoint;
 
 const LOGS: i32 = 12;
@@ -84,7 +85,7 @@ async fn flush_all(io: Io, logs: Vec<SharedLog>) -> io::Result<Vec<LogCheckpoint
 
 async fn read(io: Io, log: SharedLog, offset: i64) -> io::Result<ReadOutcome> {
     let opened = OpenSegments::new(&segment_descriptors(None, 1), &MemoryBudget::new(MIN_MEMORY_PER_CORE));
-    reader::read(&io, &log, &opened, offset, offset + 1, 1, true).await
+    reader::read(&io, &log, &opened, ReadBounds::new(offset..offset + 1, 1, DiskWork::Urgent)).await
 }
 
 fn is_readable(world: &World, node: NodeId, log: &SharedLog, offset: i64) -> bool {

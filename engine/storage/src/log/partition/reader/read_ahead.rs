@@ -20,7 +20,7 @@ use engine_runtime::stats::DiskWork;
 use wire::record::batch::batches;
 
 use super::read_cache::Load;
-use super::{CacheUse, OpenSegments, ReadBounds, ReadOutcome};
+use super::{OpenSegments, ReadBounds, ReadOutcome};
 use crate::log::PartitionId;
 use crate::log::partition::SharedLog;
 use crate::log::segment::offset_index::ChecksumRange;
@@ -83,8 +83,7 @@ pub(super) fn schedule_expiry(io: &Io, opened: &OpenSegments) {
     }
 }
 
-/// Returns the same batches as [`super::read`], but uses the read cache, and reads ahead of a sequential read. An
-/// urgent read does neither, because it must not wait for another reader's turn in the scheduler.
+/// Like [`super::read`], but also reads ahead of a sequential read, unless the read is urgent.
 pub(crate) async fn read_sequentially(
     io: &Io,
     log: &SharedLog,
@@ -92,7 +91,7 @@ pub(crate) async fn read_sequentially(
     bounds: ReadBounds,
 ) -> io::Result<ReadOutcome> {
     if bounds.work == DiskWork::Urgent {
-        return super::read_with(io, log, opened, bounds, CacheUse::Bypassed).await;
+        return super::read(io, log, opened, bounds).await;
     }
     let id = log.borrow().id;
     let cache = &opened.0.read_cache;
@@ -110,7 +109,7 @@ pub(crate) async fn read_sequentially(
     };
     let depth = opened.0.read_ahead.positions.borrow_mut().get_mut(&(id, bounds.offset)).map_or(0, next_depth);
     let was_cached = cache.covers(id, bounds.offset);
-    let outcome = super::read_with(io, log, opened, bounds, CacheUse::Shared).await?;
+    let outcome = super::read(io, log, opened, bounds).await?;
     if let ReadOutcome::Batches(chunks) = &outcome
         && let Some(last) = chunks.last().and_then(|chunk| batches(chunk).flatten().last())
     {

@@ -19,7 +19,7 @@ use wire::record::control::{
 use super::round::Leadership;
 use crate::log::Log;
 use crate::log::maintenance::log_state::LogState;
-use crate::log::partition::reader::ReadOutcome;
+use crate::log::partition::reader::{ReadBounds, ReadOutcome};
 use crate::log::producers::state::ActiveProducer;
 use crate::remote::manifest::{BatchId, CrossingTransaction, Outcome};
 use crate::remote::writer::RoundError;
@@ -125,7 +125,7 @@ impl Leadership {
         while !open.is_empty() && offset < limit(&open) {
             let read = self
                 .fetcher
-                .read_log_at_low_priority(&self.log, offset, limit(&open), SCAN_BYTES, DiskWork::Urgent)
+                .read_log(&self.log, ReadBounds::new(offset..limit(&open), SCAN_BYTES, DiskWork::Urgent))
                 .await;
             check()?;
             let ReadOutcome::Batches(chunks) = read? else {

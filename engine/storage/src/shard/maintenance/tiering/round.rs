@@ -22,7 +22,7 @@ use crate::log::maintenance::retention::RetentionUnit;
 use crate::log::partition::SharedLog;
 use crate::log::partition::gaps;
 use crate::log::partition::lag::latest_append_s;
-use crate::log::partition::reader::{self, ReadOutcome};
+use crate::log::partition::reader::{self, ReadBounds, ReadOutcome};
 use crate::log::partition::remote::RemoteRange;
 use crate::log::segment::Segment;
 use crate::remote::listing::{Listing, NameLookup};
@@ -311,10 +311,7 @@ impl Leadership {
         let mut object = writer.begin_object(from);
         while object.end() < segment.end_offset {
             let (max_bytes, offsets) = (writer.prepare_append(&mut object).await?, object.end()..segment.end_offset);
-            let read = self
-                .fetcher
-                .read_log_at_low_priority(log, offsets.start, offsets.end, max_bytes, DiskWork::Upload)
-                .await;
+            let read = self.fetcher.read_log(log, ReadBounds::new(offsets.clone(), max_bytes, DiskWork::Upload)).await;
             check()?;
             let corrupt = || io::Error::other(format!("the records at offset {} are corrupt", offsets.start));
             let ReadOutcome::Batches(chunks) = read? else { return Err(corrupt().into()) };

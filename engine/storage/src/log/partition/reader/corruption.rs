@@ -7,7 +7,8 @@ use engine_runtime::io::fault::DiskFault;
 use engine_runtime::io::{File, Io};
 use engine_runtime::limits::DISK_READ_BYTES;
 
-use super::{OpenSegments, aligned_span, oversized, plan};
+use super::checksums::aligned_span;
+use super::{OpenSegments, oversized, plan};
 use crate::log::partition::SharedLog;
 use crate::log::segment::offset_index::ChecksumRange;
 

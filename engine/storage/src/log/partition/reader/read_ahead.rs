@@ -19,6 +19,8 @@ use engine_runtime::limits::DISK_READ_BYTES;
 use engine_runtime::stats::DiskWork;
 use wire::record::batch::batches;
 
+use super::checksums::{aligned_span, verified};
+use super::disk_read::plan_read;
 use super::read_cache::Load;
 use super::{OpenSegments, ReadBounds, ReadOutcome};
 use crate::log::PartitionId;
@@ -156,7 +158,7 @@ fn needs_disk(log: &SharedLog, bounds: ReadBounds) -> bool {
 async fn load(io: &Io, log: &SharedLog, opened: &OpenSegments, mut bounds: ReadBounds, depth: usize) -> Option<()> {
     let disk = opened.disk_of(&log.borrow().dir);
     let _permits = (disk.of(bounds.work).reads.acquire(1).await, opened.permit_for(io, log).await.ok()?);
-    let plan = super::plan_read(&log.borrow(), bounds.offset, depth * DISK_READ_BYTES)?;
+    let plan = plan_read(&log.borrow(), bounds.offset, depth * DISK_READ_BYTES)?;
     let (file, index) = plan.open(io, opened).await.ok()?;
     opened.0.read_ahead.positions.borrow().contains_key(&(plan.id, bounds.offset)).then_some(())?;
     let cache = &opened.0.read_cache;
@@ -172,12 +174,12 @@ async fn load(io: &Io, log: &SharedLog, opened: &OpenSegments, mut bounds: ReadB
     }
     schedule_expiry(io, opened);
     let read = async |(load, ranges): (Load<'_>, &[ChecksumRange])| {
-        let (start, len) = super::aligned_span(ranges);
+        let (start, len) = aligned_span(ranges);
         // The reader itself reports an error.
         let Ok(bytes) = disk.device.read(io, &file, bounds.work, start, len).await else { return };
         let bytes = bytes.freeze();
         io.stats().reads.disk_bytes.add(len as u64);
-        load.finish(ranges.iter().map_while(|range| super::verified(&bytes, start, range)).collect(), false);
+        load.finish(ranges.iter().map_while(|range| verified(&bytes, start, range)).collect(), false);
     };
     join_all(loads.into_iter().map(read)).await;
     Some(())

@@ -157,7 +157,7 @@ impl ReadCache {
         ranges: &[ChecksumRange],
     ) -> Option<Load<'_>> {
         let key = (id, ranges[ranges.len() - 1].end_offset);
-        let capacity = super::aligned_span(ranges).1.next_power_of_two();
+        let capacity = super::checksums::aligned_span(ranges).1.next_power_of_two();
         if capacity > 2 * DISK_READ_BYTES || self.pieces.borrow().get(&key).is_some_and(|piece| piece.data.is_none()) {
             return None;
         }

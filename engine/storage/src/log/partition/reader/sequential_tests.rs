@@ -1,14 +1,20 @@
 //! Tests of read-ahead, of shared reads and of the limits per data directory.
 
+use std::cell::RefCell;
+use std::path::Path;
+use std::rc::Rc;
 use std::time::Duration;
 
+use engine_runtime::io::local::Notify;
 use engine_runtime::io::sim::{Faults, NodeId, World};
-use engine_runtime::limits::segment_descriptors;
+use engine_runtime::limits::{CHECKSUM_RANGE_BYTES, segment_descriptors};
+use engine_runtime::memory::{Class, MemoryBudget};
 use futures_lite::future::{block_on, poll_once};
 use wire::protocol::Uuid;
 use wire::record::BatchBuilder;
 
 use super::*;
+use crate::log::PartitionId;
 use crate::log::journal::commit_group::{Entry, EntryKind};
 use crate::log::partition::drain::{Pacing, close_unless_locked, drain};
 use crate::log::partition::open_files::OpenFileSlots;

@@ -118,7 +118,7 @@ class Deployment:
         if self.memory_mib:
             words += ["--memory", f"{self.memory_mib}MiB"]
         if self.rig.has_tls:
-            words += ["--listen", f"SSL://127.0.0.1:{node.tls_port}"]
+            words += ["--listen", f"SSL://127.0.0.1:{node.tls_port}", "--set=ssl.client.auth=none"]
             words += ["--tls-cert", self.certificates / "node-127.0.0.1.pem", "--tls-ca", self.certificates / "ca.pem"]
         if node.journal:
             node.journal.mkdir()

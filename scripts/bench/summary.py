@@ -30,7 +30,7 @@ def interval(ratios: list[float]) -> list[float]:
 def ratio(over: dict[str, float], under: dict[str, float]) -> str:
     """Divides the results of equal rounds."""
     ratios = [value / under[number] for number, value in over.items() if under.get(number)]
-    return median_and_range(interval(ratios) if ratios else [], "{:.3f}".format)
+    return median_and_range(interval(ratios) if ratios else [], "{:.4g}".format)
 
 
 def case_section(results: Results, case: str, names: list[str], columns: list[str] | None) -> list[str]:

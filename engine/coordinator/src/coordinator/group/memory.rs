@@ -82,11 +82,14 @@ impl GroupCoordinator {
         let group = self.groups.get(id);
         let is_consumer_group = matches!(group, Some(Group::Consumer(_)));
         let subscription_bytes = match request {
-            GroupRequest::Join { request, .. } if is_consumer_group => super::join_record_bytes(request),
+            GroupRequest::Join { request, .. } if is_consumer_group => super::routing::join_record_bytes(request),
             GroupRequest::Join { request, .. } => {
                 let protocols = request.protocols.iter().map(|protocol| PROTOCOL_GROWTH_BYTES + protocol.name.len());
                 let protocol_bytes: usize = protocols.sum();
-                return GROWTH_BYTES + 2 * super::join_record_bytes(request) + protocol_bytes + self.group_bytes(id);
+                return GROWTH_BYTES
+                    + 2 * super::routing::join_record_bytes(request)
+                    + protocol_bytes
+                    + self.group_bytes(id);
             }
             GroupRequest::Sync(request) => {
                 let assignments = request.assignments.iter().map(|assigned| assigned.assignment.len());

@@ -1,17 +1,32 @@
 //! Tests of the group coordinator through its interface: they send requests, check replies and records, and check again
 //! after log replay.
 
-use engine_runtime::limits::INCREMENTAL_STEP_BYTES;
-use wire::protocol::Uuid;
-use wire::protocol::messages::join_group::JoinGroupRequestProtocol;
-use wire::protocol::messages::leave_group::MemberIdentity;
-use wire::protocol::messages::offset_commit::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
-use wire::protocol::messages::offset_delete::{OffsetDeleteRequestPartition, OffsetDeleteRequestTopic};
-use wire::protocol::messages::sync_group::SyncGroupRequestAssignment;
+use std::sync::Arc;
 
+use engine_runtime::limits::INCREMENTAL_STEP_BYTES;
+use wire::protocol::messages::consumer_group_describe::DescribedGroup as DescribedConsumerGroup;
+use wire::protocol::messages::consumer_group_heartbeat::{
+    ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse,
+};
+use wire::protocol::messages::heartbeat::HeartbeatRequest;
+use wire::protocol::messages::join_group::{JoinGroupRequest, JoinGroupRequestProtocol, JoinGroupResponse};
+use wire::protocol::messages::leave_group::{LeaveGroupRequest, MemberIdentity};
+use wire::protocol::messages::offset_commit::{
+    OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
+};
+use wire::protocol::messages::offset_delete::{
+    OffsetDeleteRequest, OffsetDeleteRequestPartition, OffsetDeleteRequestTopic,
+};
+use wire::protocol::messages::offset_fetch::OffsetFetchRequestGroup;
+use wire::protocol::messages::sync_group::{SyncGroupRequest, SyncGroupRequestAssignment};
+use wire::protocol::messages::txn_offset_commit::TxnOffsetCommitRequest;
+use wire::protocol::{ErrorCode, Uuid};
+
+use super::consumer::regexes::LookupMode;
+use super::share::requests::{ShareGroupReply, ShareGroupRequest};
 use super::*;
 use crate::coordinator::test_topics::TestTopics;
-use crate::coordinator::{Producer, Record, TopicInfo};
+use crate::coordinator::{Producer, Record, Reply, Ticket, TopicInfo};
 
 mod classic;
 mod consumer;

@@ -12,9 +12,9 @@ use crate::cli::Cli;
 const UPDATE_COMMAND: &str = "UPDATE_DOCS=1 cargo test -p corelog --lib docs";
 
 const CONFIGURATION_INTRO: &str = "\
-Corelog has [flags](#commands-and-flags) for the process, and settings with Kafka's names for
-[brokers](#broker-settings), [topics](#topic-settings) and [groups](#group-settings).
-Some Kafka settings are [accepted but ignored](#ignored-settings).
+Corelog has [flags](#flags) for the process, and settings with Kafka's names for [brokers](broker-settings.md),
+[topics and groups](topic-settings.md). Some Kafka settings are [accepted but ignored](#ignored-settings).
+The other commands have their own [reference](commands.md).
 
 `--config FILE` reads TOML, or Kafka's format if the name ends in `.properties`. The file can hold broker settings and
 every `serve` flag except `--config`, `--check-config`, `--kafka-image`, `--set` and `--accept-loss`, written without
@@ -24,14 +24,97 @@ the leading dashes. A broker setting can refer to a [config provider](compatibil
 Every `serve` flag except `--check-config` can also be an environment variable, such as `CORELOG_DATA_DIR` for
 `--data-dir`. **Flags override variables, and variables override the file.** An empty variable counts as unset. Separate
 repeated values with commas, and write `true` or `false` for a flag without a value. `CORELOG_SET` takes one
-`KEY=VALUE` per line and, unlike `--set`, accepts secrets. `CORELOG_LOG` is short for `CORELOG_LOG_LEVEL`. Commands that
-contact a cluster also take the [connection flags and variables](cli.md#connect-to-a-cluster), which are not listed
-here. A node refuses an unknown `CORELOG_*` variable that looks like a setting for security, membership or storage.
+`KEY=VALUE` per line and, unlike `--set`, accepts secrets. `CORELOG_LOG` is short for `CORELOG_LOG_LEVEL`. A node refuses
+an unknown `CORELOG_*` variable that looks like a setting for security, membership or storage.
 
 A dynamic setting can be changed without a restart, for example with `kafka-configs.sh`. Key stores and trust stores
 are changed per listener, with the prefix `listener.name.NAME.`. Precedence, from highest to lowest: topic or group
 override, dynamic per-broker value, dynamic cluster-level value, static value (`--set` or the file), default.
 ";
+
+const COMMANDS_INTRO: &str = "\
+[Command line](cli.md) has examples, and [Configuration](configuration.md#flags) has the flags of `corelog serve`.
+Commands that contact a cluster also take the [connection flags and variables](cli.md#connect-to-a-cluster), which are
+not listed here.
+";
+
+const SETTINGS_INTRO: &str = "\
+[Configuration](configuration.md) says how to set these, which value wins, and which of Kafka's settings are
+[ignored](configuration.md#ignored-settings).
+";
+
+/// The sections of `commands.md`, each with its top-level commands.
+const COMMAND_SUBJECTS: [(&str, &[&str]); 7] = [
+    ("Topics, groups and schemas", &["topic", "group", "txn", "schema", "apply"]),
+    ("Access", &["acl", "user", "quota", "cert"]),
+    ("Clusters and nodes", &["cluster", "node", "metadata"]),
+    ("Diagnosis", &["explain", "top", "client", "bundle", "log"]),
+    ("Mirrors and tiered storage", &["mirror", "remote"]),
+    ("Hosts", &["doctor", "tune"]),
+    ("The command line itself", &["context", "completions", "man"]),
+];
+
+/// The sections of `metrics.md`, each with words of its metrics' names. The first section with such a word wins.
+const METRIC_SUBJECTS: [(&str, &[&str]); 9] = [
+    ("Mirrors", &["mirror"]),
+    ("Tiered storage", &["remote"]),
+    ("Cores and memory", &["core", "memory", "limit_used", "limit_capacity", "limit_reached"]),
+    ("Topics and partitions", &["topic", "partition", "transaction"]),
+    ("Groups", &["group", "coordinator", "dead"]),
+    (
+        "Cluster and replication",
+        &[
+            "metadata",
+            "controller",
+            "cluster",
+            "vote",
+            "finalized",
+            "broker",
+            "brokers",
+            "leader",
+            "leaders",
+            "elections",
+            "isr",
+            "replica",
+            "replicas",
+            "replicated",
+            "replication",
+            "offline",
+            "moving",
+            "move",
+            "moves",
+            "durable",
+            "paused",
+        ],
+    ),
+    (
+        "Storage",
+        &[
+            "journal",
+            "checkpoint",
+            "segment",
+            "drains",
+            "drained",
+            "evicted",
+            "read",
+            "deleted",
+            "deletion",
+            "compacted",
+            "compaction",
+            "uncleanable",
+            "scrub",
+            "scrubbed",
+            "ranges",
+            "dir",
+            "io",
+        ],
+    ),
+    (
+        "Requests and connections",
+        &["request", "requests", "response", "stage", "produce", "connections", "zero_copy", "throttled", "oauth"],
+    ),
+    ("Node and process", &["ready", "node", "build", "partitions", "certificate", "process"]),
+];
 
 const IGNORED_INTRO: &str = "
 ## Ignored settings
@@ -88,8 +171,7 @@ fn flag_row(arg: &Arg) -> String {
 fn command_sections(path: &str, command: &Command) -> String {
     let subcommands: String =
         command.get_subcommands().map(|it| command_sections(&format!("{path} {}", it.get_name()), it)).collect();
-    // Without a subcommand, `corelog` is the same as `corelog serve`.
-    if command.is_subcommand_required_set() || path == "corelog" {
+    if command.is_subcommand_required_set() {
         return subcommands;
     }
     let about = command.get_long_about().or(command.get_about()).expect("every command has help").to_string();
@@ -119,35 +201,63 @@ fn setting_row(config: &reference::ConfigReference) -> String {
     table_row(&[&code_list([config.name]), &config.type_name.to_lowercase(), &default, config.dynamic, &description])
 }
 
+/// Returns the sections of the top-level commands with these names.
+fn sections_of(names: &[&str]) -> String {
+    let cli = Cli::command();
+    let sections = |name: &&str| {
+        command_sections(&format!("corelog {name}"), cli.find_subcommand(name).expect("the command exists"))
+    };
+    names.iter().map(sections).collect()
+}
+
 fn configuration_page() -> String {
-    let mut page =
-        format!("{CONFIGURATION_INTRO}\n## Commands and flags\n{}", command_sections("corelog", &Cli::command()));
-    let mut ignored_section = IGNORED_INTRO.to_owned();
+    let mut page = format!("{CONFIGURATION_INTRO}\n## Flags\n{}{IGNORED_INTRO}", sections_of(&["serve"]));
     for (resource, configs) in reference::by_resource() {
-        let (effective, ignored): (Vec<_>, Vec<_>) =
-            configs.iter().partition(|config| config_docs::has_effect(config.name));
-        if !effective.is_empty() {
-            page += &format!("\n## {resource} settings\n");
-            page += &table_header(&["Name", "Type", "Default", "Dynamic", "Description"]);
-            page.extend(effective.into_iter().map(setting_row));
-        }
+        let ignored = Vec::from_iter(configs.iter().map(|it| it.name).filter(|name| !config_docs::has_effect(name)));
         if !ignored.is_empty() {
-            ignored_section += &format!("\n**{resource}:** {}\n", code_list(ignored.iter().map(|config| config.name)));
+            page += &format!("\n**{resource}:** {}\n", code_list(ignored));
         }
     }
-    page + &ignored_section
+    page
+}
+
+fn commands_page() -> String {
+    for name in Cli::command().get_subcommands().map(Command::get_name).filter(|name| *name != "serve") {
+        assert!(COMMAND_SUBJECTS.iter().any(|(_, names)| names.contains(&name)), "add {name} to COMMAND_SUBJECTS");
+    }
+    let sections = COMMAND_SUBJECTS.map(|(subject, names)| format!("\n## {subject}\n{}", sections_of(names)));
+    COMMANDS_INTRO.to_owned() + &sections.concat()
+}
+
+/// Returns a page with the settings that have an effect, for each resource that `includes` accepts.
+fn settings_page(includes: impl Fn(&str) -> bool) -> String {
+    let mut page = SETTINGS_INTRO.to_owned();
+    for (resource, configs) in reference::by_resource() {
+        let rows: String = configs.iter().filter(|it| config_docs::has_effect(it.name)).map(setting_row).collect();
+        if includes(resource) && !rows.is_empty() {
+            let header = table_header(&["Name", "Type", "Default", "Dynamic", "Description"]);
+            page += &format!("\n## {resource} settings\n{header}{rows}");
+        }
+    }
+    page
 }
 
 fn metrics_page() -> String {
-    let mut page = METRICS_INTRO.to_owned() + &table_header(&["Name", "Type", "Labels", "Description"]);
+    let header = table_header(&["Name", "Type", "Labels", "Description"]);
+    let mut sections = METRIC_SUBJECTS.map(|(subject, _)| format!("\n## {subject}\n{header}"));
     for family in corelog_broker::metrics::example().split("# HELP ").skip(1) {
         let lines: Vec<&str> = family.lines().collect();
         assert!(lines.len() > 2, "the example metrics output has no sample for this metric: {family}");
         let (name, help) = lines[0].split_once(' ').expect("a metric's HELP line contains its name and description");
         let (_, kind) = lines[1].rsplit_once(' ').expect("a metric's TYPE line ends with its type");
-        page += &table_row(&[&code_list([name]), kind, &labels(&lines[2..]), help]);
+        let has_word = |word: &&str| format!("_{name}_").contains(&format!("_{word}_"));
+        let subject = METRIC_SUBJECTS.iter().position(|(_, words)| words.iter().any(has_word));
+        let subject = subject.unwrap_or_else(|| panic!("add a word of {name} to METRIC_SUBJECTS"));
+        sections[subject] += &table_row(&[&code_list([name]), kind, &labels(&lines[2..]), help]);
     }
-    page
+    // Readers look for the general subjects first.
+    sections.reverse();
+    METRICS_INTRO.to_owned() + &sections.concat()
 }
 
 /// Formats the list of a metric's labels for the generated documentation. `samples` are the metric's lines of
@@ -198,8 +308,11 @@ fn check_end_of_page(file: &str, introduction: impl Fn(&str) -> String, generate
 }
 
 #[test]
-fn the_configuration_page_is_current() {
+fn the_configuration_pages_are_current() {
     check_page("configuration.md", "Configuration reference", &configuration_page());
+    check_page("commands.md", "Command reference", &commands_page());
+    check_page("broker-settings.md", "Settings of brokers", &settings_page(|resource| resource == "Broker"));
+    check_page("topic-settings.md", "Settings of topics and groups", &settings_page(|resource| resource != "Broker"));
 }
 
 #[test]

@@ -28,7 +28,8 @@ fn names() -> BTreeSet<String> {
         names.insert(metric);
     }
     let mut section = "";
-    for line in page("configuration.md").lines().take_while(|line| *line != "## Ignored settings") {
+    let pages = ["commands.md", "broker-settings.md", "topic-settings.md", "configuration.md"].map(page).concat();
+    for line in pages.lines().take_while(|line| *line != "## Ignored settings") {
         if line.starts_with('#') {
             section = line.trim_matches(['#', ' ', '`']);
             names.extend(quoted(line).map(str::to_owned));

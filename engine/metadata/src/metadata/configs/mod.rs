@@ -126,7 +126,7 @@ pub struct ConfigDef {
     pub description: Description,
 }
 
-/// The description of a config, for DescribeConfigs and for `server/docs/configuration.md`.
+/// The description of a config, for DescribeConfigs and for the reference pages in `server/docs`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Description {
     /// The lines of a doc comment, each of which begins with a space.

@@ -1,4 +1,4 @@
-//! Lists all configs for the generated page `server/docs/configuration.md`.
+//! Lists all configs for the generated pages in `server/docs`.
 
 use super::ConfigDef;
 use super::broker_configs::{BROKER_CONFIGS, INTERNAL_CONFIGS, UpdateMode};

@@ -73,8 +73,8 @@ def loadgen() -> str:
 
 @pytest.fixture(scope="session")
 def last_release() -> str:
-    """The broker of the release from which a rolling upgrade is supported: OLD_BROKER, or else its saved build."""
-    return os.environ.get("OLD_BROKER") or str(tools.saved_build("0.3.0") / "corelog")
+    """The broker of the last release: OLD_BROKER, or else its saved build."""
+    return os.environ.get("OLD_BROKER") or str(tools.saved_build(tools.LAST_RELEASE) / "corelog")
 
 
 @pytest.fixture(scope="session")

@@ -24,7 +24,7 @@ jobs:
       - run: scripts/release.sh
         env:
           PACKAGER: ${{ vars.PACKAGER }}
-      - run: RELEASE=target/dist scripts/check/deploy.sh lint deb tutorial rpm
+      - run: RELEASE=target/dist scripts/test.sh scripts/check/test_deploy.py -k "lint or deb or tutorial or rpm"
       - run: scripts/release.sh --notes >target/dist/notes.md
       - uses: actions/upload-artifact@v4
         with:

@@ -16,6 +16,8 @@ ROOT = Path(__file__).resolve().parents[2]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "corelog-tools"
 TARGET = ROOT / os.environ.get("CARGO_TARGET_DIR", "target")
 KAFKA_VERSION = "4.4.0"
+# The release from which a rolling upgrade is supported.
+LAST_RELEASE = "0.3.0"
 
 
 def run(*command: str | Path, cwd: Path = ROOT) -> str:

@@ -6,7 +6,7 @@ import org.testcontainers.kafka.ConfluentKafkaContainer;
 import org.testcontainers.kafka.KafkaContainer;
 import org.testcontainers.utility.DockerImageName;
 
-/** Drives the image with Testcontainers. docker.sh provides the container engine. Argument: IMAGE */
+/** Drives the image with Testcontainers. test_docker.py provides the container engine. Argument: IMAGE */
 public class KafkaContainerCheck {
     static DockerImageName image;
 

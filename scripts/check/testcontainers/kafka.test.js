@@ -1,4 +1,4 @@
-// Drives the image with Testcontainers for Node.js. docker.sh provides the engine, ca.pem and node.p12.
+// Drives the image with Testcontainers for Node.js. test_docker.py provides the engine, ca.pem and node.p12.
 const assert = require("node:assert/strict");
 const { readFileSync } = require("node:fs");
 const { test } = require("node:test");

@@ -1,4 +1,4 @@
-// Drives the image with Testcontainers for Go. docker.sh provides the engine.
+// Drives the image with Testcontainers for Go. test_docker.py provides the engine.
 package check
 
 import (

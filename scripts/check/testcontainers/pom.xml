@@ -1,5 +1,5 @@
 <?xml version="1.0" encoding="UTF-8"?>
-<!-- The jars for KafkaContainerCheck.java. Nothing here is built: docker.sh only copies the dependencies. -->
+<!-- The jars for KafkaContainerCheck.java. Nothing here is built: test_docker.py only copies the dependencies. -->
 <project xmlns="http://maven.apache.org/POM/4.0.0">
   <modelVersion>4.0.0</modelVersion>
   <groupId>corelog</groupId>

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# The first process of a sandbox of containers.sh. Arguments: DIRECTORY TOOLS
+# The first process of a sandbox of sandbox.py. Arguments: DIRECTORY TOOLS
 set -euo pipefail
-[ $$ = 1 ] || { echo "This script mounts over /etc, /run and /sys. Call start_sandbox of containers.sh." >&2; exit 1; }
+[ $$ = 1 ] || { echo "This script mounts over /etc, /run and /sys. Use sandbox.py." >&2; exit 1; }
 HERE=$(dirname "$(realpath "$0")")
 cd "$1"
 

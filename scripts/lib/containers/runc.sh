@@ -1,5 +1,5 @@
 #!/bin/bash
-# Stands in for runc in a sandbox of containers.sh, where cgroups are read-only and no limit may be raised.
+# Stands in for runc in a sandbox of sandbox.py, where cgroups are read-only and no limit may be raised.
 set -eu
 
 # edit FILE FILTER

@@ -1,11 +1,17 @@
 #!/usr/bin/env bash
-# Starts Kubernetes in a sandbox of scripts/lib/containers.sh, and writes $KUBECONFIG. The logs are in /var/log.
+# Starts Kubernetes in a sandbox of sandbox.py, and writes $KUBECONFIG. The logs are in /var/log.
+# The arguments are the images of Docker that the kubelet gets.
 set -euo pipefail
-[ -d /run/tools ] || { echo "This script needs a sandbox. Run scripts/check/kubernetes.sh." >&2; exit 1; }
+[ -d /run/tools ] || { echo "This script needs a sandbox. Run scripts/check/test_kubernetes.py." >&2; exit 1; }
 ADDRESS=10.77.0.1
 PODS=10.88.0.0/16
 mkdir -m 700 /run/kubernetes
 cd /run/kubernetes
+
+# The image `pause` holds a pod's namespaces.
+tar --create --directory /run/tools usr/bin/tini-static bin/busybox |
+  docker import --change 'ENTRYPOINT ["/usr/bin/tini-static", "--", "/bin/busybox", "sleep", "365d"]' - pause:1
+docker save pause:1 "$@" | ctr --namespace k8s.io images import -
 
 start() { GOGC=400 setsid "$@" >"/var/log/$1.log" 2>&1 </dev/null & }
 await() {

@@ -1,8 +1,7 @@
-"""The checks of docker.sh, which runs this file in a sandbox of lib/containers.sh.
+"""Runs the Docker commands of the documentation in the sandbox of lib/sandbox.py. Needs Debian 12 and micromamba.
 
-    docker_engine.py WORK [CHECK...]
-
-The commands are taken from the documentation. The user `tester` runs them, in a copy of the files that they need.
+The user `tester` runs the commands, in a copy of the files that they need. The image has BROKER and LOADGEN, or else a
+new static build. OLD_BROKER names the binary of an earlier release, which then writes the existing data of `volumes`.
 """
 
 import contextlib
@@ -11,26 +10,27 @@ import os
 import re
 import shutil
 import subprocess
-import sys
-import traceback
 import urllib.error
 import urllib.request
 import uuid
 from pathlib import Path
 
+import pytest
+import sandbox
+import tools
+from brokers import TIMEOUT_S, wait_until
 from confluent_kafka import Consumer, KafkaException, Producer
 from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroSerializer
 from confluent_kafka.serialization import MessageField, SerializationContext
 from playwright.sync_api import expect, sync_playwright
-from testcontainers.community.kafka import KafkaContainer
+from tools import ROOT
 
-sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
-from brokers import TIMEOUT_S, wait_until
+pytestmark = [pytest.mark.nightly, pytest.mark.root, pytest.mark.timeout(900, func_only=True)]
 
-ROOT = Path(__file__).resolve().parents[2]
 TESTS = ROOT / "scripts/check/testcontainers"
-WORK = Path(sys.argv[1])
+# Not in /tmp, which may be a tmpfs without direct I/O.
+WORK = Path(f"/var/tmp/corelog-docker.{os.getpid()}")
 HOME = Path("/var/lib/tester")
 IMAGE_CONTEXT = HOME / "target/packages/image"
 AS_TESTER = {"user": "tester", "group": "tester", "extra_groups": [], "cwd": HOME,
@@ -102,10 +102,11 @@ def http_status(path, headers=None):
         return error.code
 
 
-def open_ports(container):
+def open_ports(engine, container):
     """Returns the ports on which the container listens beyond loopback."""
     pid = shell(f"docker inspect --format '{{{{.State.Pid}}}}' {container}")
-    addresses = [line.split()[3] for line in run("nsenter", "--net", "--target", pid, "ss", "-Hltn").splitlines()]
+    sockets = sandbox.run_inside(engine, "nsenter", "--net", "--target", pid, "ss", "-Hltn")
+    addresses = [line.split()[3] for line in sockets.splitlines()]
     assert addresses
     return {int(it.rsplit(":", 1)[1]) for it in addresses if not it.startswith("127.")}
 
@@ -136,7 +137,7 @@ def prepare_home():
 
 
 def build(variables=""):
-    # docker.sh has run the first command, which needs the network.
+    # The fixture `engine` has run the first command, which needs the network.
     first, command = documented("deployment.md", "docker build").splitlines()
     assert first == "server/deploy/build.sh image"
     output = shell(f"{variables} {command}")
@@ -144,15 +145,62 @@ def build(variables=""):
     return output
 
 
-def check_buildkit():
+@pytest.fixture(scope="session")
+def node_modules():
+    return tools.node_modules("@testcontainers/kafka@11.14.0", "kafkajs@2.2.4")
+
+
+@pytest.fixture(scope="session")
+def go_test():
+    tools.debian("go:golang-go")
+
+    def build_into(folder):
+        tools.run("go", "test", "-c", "-vet=off", "-o", folder / "test", cwd=TESTS)
+
+    return tools.cached("go-test", [TESTS / "go.mod", TESTS / "kafka_test.go"], build_into) / "test"
+
+
+@pytest.fixture(scope="session")
+def class_path():
+    sources = [ROOT / "server/examples/Orders.java", TESTS / "KafkaContainerCheck.java"]
+    return tools.java_class_path(tools.jars(TESTS / "pom.xml"), *sources)
+
+
+@pytest.fixture(scope="module")
+def engine(request):
+    """Moves the checks into a sandbox that has the image. Yields the id of its first process."""
+    tools.debian("chromium:chromium", "openssl:openssl")
+    tools.conda("docker-compose", "docker-compose")
+    # The sandbox has no network, so the tools of the selected checks are installed first.
+    for name in ("node_modules", "go_test", "class_path"):
+        if any(name in it.fixturenames for it in request.session.items if it.module is request.module):
+            request.getfixturevalue(name)
+    request.addfinalizer(lambda: run("rm", "-rf", "--one-file-system", WORK))
+    sandbox.build_packages(WORK / "packages", "image")
+    with sandbox.sandbox(WORK / "sandbox") as init:
+        os.environ.update(TESTCONTAINERS_RYUK_DISABLED="true", TESTCONTAINERS_CHECKS_DISABLE="true",
+                          TESTCONTAINERS_HOST_OVERRIDE="localhost", TESTCONTAINERS_CONNECTION_MODE="docker_host")
+        prepare_home()
+        assert "Successfully built" in build(), "the classic builder must build the image"
+        yield init
+
+
+@pytest.fixture(autouse=True)
+def remove_containers(engine):
+    yield
+    print(shell("docker ps --all --quiet | xargs -r -t -n 1 docker logs --tail 25", check=False))
+    shell("docker ps --all --quiet | xargs -r docker rm --force --volumes", check=False)
+
+
+def test_buildkit():
     assert "exporting to image" in build("DOCKER_BUILDKIT=1")
     passed("BuildKit builds the image")
 
 
-def check_development():
+def test_development(engine):
     command = documented("testing-applications.md", "docker run")
     with in_foreground(command) as container:
-        assert open_ports(container) == {9092, 9644}
+        assert open_ports(engine, container) == {9092, 9644}
         assert f"schema registry on {HTTP}/registry" in shell(f"docker logs {container}")
         serialize = AvroSerializer(SchemaRegistryClient({"url": f"{HTTP}/registry"}), ORDER_SCHEMA)
         produce("localhost:9092", serialize({"customer": "Ada"}, SerializationContext("orders", MessageField.VALUE)))
@@ -163,8 +211,6 @@ def check_development():
             for link in ("Topics", "orders", "Records"):
                 page.get_by_role("link", name=link, exact=True).first.click()
             expect(page.get_by_role("cell", name='Avro {"customer":"Ada"}')).to_be_visible(timeout=1000 * TIMEOUT_S)
-            if path := os.environ.get("SCREENSHOT"):
-                page.screenshot(path=path)
         passed("after one `docker run`, a client on the host writes an Avro record, and the console shows it")
         for prefix in ("", f"docker exec {container}"):
             assert "orders-value" in shell(f"{prefix} corelog schema list")
@@ -178,7 +224,7 @@ def check_development():
 
     for flag, ports in (("--insecure", set()), ("--dev", {9092})):
         with in_foreground(command.replace(flag, "--memory 256MiB")) as container:
-            assert open_ports(container) == ports
+            assert open_ports(engine, container) == ports
             assert "--dev and --insecure" in shell(f"docker logs {container}")
     with in_foreground(command.replace("--dev", "--memory 256MiB --http 0.0.0.0:9644 --listen :9092")) as container:
         assert http_status("/api/v1/topics") == http_status("/registry/subjects") == 401
@@ -186,7 +232,7 @@ def check_development():
     passed("no port opens without --insecure, the console stays closed without --dev, and both name the remedy")
 
 
-def check_seccomp():
+def test_seccomp():
     command = documented("deployment.md", "--security-opt")
     shell(command)
     wait_until_ready("corelog")
@@ -204,7 +250,7 @@ def check_seccomp():
     passed("under the seccomp profile, io_uring, the registry and loadgen work, and the volume keeps the data")
 
 
-def check_compose():
+def test_compose():
     compose = "cd server/deploy/container; docker compose"
     client = "-b localhost:19092 --command-config ~/corelog-tls/client-admin.properties"
     shell(documented("deployment.md", "docker compose up"))
@@ -255,7 +301,7 @@ def list_brokers(address, login=(), timeout_s=TIMEOUT_S):
     return sorted(producer.list_topics(timeout=timeout_s).brokers)
 
 
-def check_bitnami():
+def test_bitnami():
     address = "127.0.0.1:19092"
     ada = sasl("PLAIN", "ada", "ada-password")
     with compose_project("bitnami-sasl.yaml") as down_and_up:
@@ -271,7 +317,7 @@ def check_bitnami():
     passed("three nodes with Bitnami's variables admit only their users, and keep the records across `down` and `up`")
 
 
-def check_confluent():
+def test_confluent():
     with compose_project("confluent.yaml") as down_and_up:
         produce("127.0.0.1:9092", b"one")
         down_and_up()
@@ -288,7 +334,7 @@ def node_with(options, image="corelog"):
     shell(f"docker stop {container}; docker rm --volumes {container}")
 
 
-def check_volumes():
+def test_volumes():
     paths = "/bitnami", "/kafka", "/tmp/kafka-logs", "/var/lib/kafka", "/var/lib/redpanda/data"
     for number, path in enumerate(paths):
         with node_with(f"--volume new-{number}:{path}"):
@@ -298,9 +344,10 @@ def check_volumes():
     passed("a new volume at the path of another image keeps the records")
 
     old_image = "corelog"
-    if (WORK / "old/corelog").exists():
+    if old_broker := os.environ.get("OLD_BROKER"):
         old_image = "corelog:old"
-        # The image of 0.2.0 does not have these directories, and that release takes them for volumes.
+        run("install", "-D", old_broker, WORK / "old/corelog")
+        # An older broker takes these directories of the image for volumes.
         without_dirs = "RUN rmdir /tmp/kafka-logs /tmp/kraft-combined-logs"
         (WORK / "old/Dockerfile").write_text(f"FROM corelog\nCOPY corelog /usr/bin/corelog\n{without_dirs}\n")
         run("docker", "build", "--tag", old_image, WORK / "old")
@@ -324,7 +371,10 @@ def check_volumes():
     passed("a volume with Kafka's data is refused and left unchanged")
 
 
-def check_python():
+def test_python():
+    # The import reads the variables that `engine` sets.
+    from testcontainers.community.kafka import KafkaContainer
+
     assert_has_example(Path(__file__), "get_bootstrap_server")
     with KafkaContainer("corelog:latest").with_env("CORELOG_INSECURE", "true") as kafka:
         bootstrap_servers = kafka.get_bootstrap_server()
@@ -350,50 +400,21 @@ def check_python():
     passed("without CORELOG_INSECURE, the start fails and the log names the remedy")
 
 
-def check_node():
+def test_node(node_modules):
     assert_has_example(TESTS / "kafka.test.js", "withEnvironment")
     shell(documented("testing-applications.md", "docker tag"))
     shell("openssl req -x509 -newkey rsa:2048 -noenc -subj /CN=localhost -keyout key.pem -out ca.pem")
     shell("openssl pkcs12 -export -in ca.pem -inkey key.pem -out node.p12 -passout pass:secret")
-    run("node", TESTS / "kafka.test.js", cwd=HOME)
+    run("node", TESTS / "kafka.test.js", cwd=HOME, env=os.environ | {"NODE_PATH": str(node_modules)})
     passed("KafkaContainer serves a group, also with SCRAM over TLS, and needs CORELOG_INSECURE")
 
 
-def check_go():
+def test_go(go_test):
     assert_has_example(TESTS / "kafka_test.go", "kafka.Run")
-    run(WORK / "go-test")
+    run(go_test)
     passed("kafka.Run serves a group, and needs CORELOG_INSECURE")
 
 
-def check_java():
-    run("javac", "-proc:none", "-cp", WORK / "jars/*", "-d", WORK / "classes", ROOT / "server/examples/Orders.java",
-        TESTS / "KafkaContainerCheck.java")
-    output = run("java", "-XX:TieredStopAtLevel=1", f"-Duser.home={WORK}", "-cp", f"{WORK}/classes:{WORK}/jars/*",
-                 "KafkaContainerCheck", "corelog:latest")
-    print(*(line for line in output.splitlines() if line.startswith("  ok  ")), sep="\n")
-
-
-def main():
-    checks = {name.removeprefix("check_"): check for name, check in globals().items() if name.startswith("check_")}
-    selected = sys.argv[2:] or list(checks)
-    if unknown := set(selected) - set(checks):
-        sys.exit(f"unknown check {', '.join(unknown)}; expected one of: {', '.join(checks)}")
-    prepare_home()
-    print(shell("docker --version; docker compose version"))
-    assert "Successfully built" in build()
-    passed("the classic builder builds the image")
-    failed = []
-    for name in selected:
-        print(name, flush=True)
-        try:
-            checks[name]()
-        except Exception:
-            failed.append(name)
-            traceback.print_exc(file=sys.stdout)
-            print(shell("docker ps --all --quiet | xargs -r -t -n 1 docker logs --tail 25", check=False))
-        shell("docker ps --all --quiet | xargs -r docker rm --force --volumes", check=False)
-    print(f"docker: FAILED: {', '.join(failed)}" if failed else "docker: passed")
-    sys.exit(bool(failed))
-
-
-main()
+def test_java(class_path):
+    options = ["-XX:TieredStopAtLevel=1", f"-Duser.home={WORK}", "-cp", class_path]
+    print(run("java", *options, "KafkaContainerCheck", "corelog:latest"))

@@ -1,8 +1,10 @@
-"""The checks of deploy.sh, which runs this file in private network, mount and PID namespaces.
+"""Builds the packages and the container image, and tests everything in server/deploy without Docker or Kubernetes.
 
-    deploy.py WORK DEBIAN_ROOT [CHECK...]
+Needs a Debian host and micromamba. Nothing is installed on the host except the test tools. The check of the image
+starts its containers with runc, on a bridge. The examples use Podman, which also runs runc.
 
-The check of the image starts its containers with runc, on a bridge. The examples use Podman, which also runs runc.
+The packages have BROKER and LOADGEN, or else a new static build. RELEASE names an output directory of
+scripts/release.sh, whose packages and image to test instead.
 """
 
 import contextlib
@@ -16,20 +18,24 @@ import re
 import shlex
 import shutil
 import subprocess
-import sys
 import time
-import traceback
 from pathlib import Path
+from unittest import mock
 
+import pytest
+import sandbox
+import tools
 import yaml
-
-sys.path.append(str(Path(__file__).resolve().parents[1] / "lib"))
 from brokers import TIMEOUT_S, Broker, is_listening, wait_until
+from checked_producer import CheckedProducer
+from tools import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
+pytestmark = [pytest.mark.nightly, pytest.mark.root, pytest.mark.timeout(900, func_only=True)]
+
 DEPLOY = ROOT / "server/deploy"
 CHART = DEPLOY / "helm"
-WORK, DEBIAN = Path(sys.argv[1]), Path(sys.argv[2])
+# Not in /tmp, which may be a tmpfs without direct I/O.
+WORK = Path(f"/var/tmp/corelog-deploy.{os.getpid()}")
 PACKAGES = WORK / "packages"
 ARCHITECTURE = {"x86_64": "amd64", "aarch64": "arm64"}[platform.machine()]
 BINARY = PACKAGES / f"image/root-{ARCHITECTURE}/usr/bin/corelog"
@@ -58,24 +64,69 @@ def package(extension):
     return path
 
 
-class Topic:
-    """A topic whose records are consecutive numbers."""
+@pytest.fixture(scope="module", autouse=True)
+def packages():
+    tools.debian("rpmbuild:rpm", "strip:binutils")
+    (PACKAGES / "image").mkdir(parents=True)
+    try:
+        if release := os.environ.get("RELEASE"):
+            shutil.copytree(release, PACKAGES, dirs_exist_ok=True)
+            [context] = PACKAGES.glob("corelog-*-image.tar.gz")
+            run("tar", "-xf", context, "--strip-components=1", "-C", PACKAGES / "image")
+        else:
+            sandbox.build_packages(PACKAGES)
+        yield
+    finally:
+        run("rm", "-rf", "--one-file-system", WORK)
 
-    def __init__(self, address):
-        self.count, self.kcat = 0, ["kcat", "-b", address, "-t", "numbers"]
 
-    def produce(self):
-        records = "".join(f"{number}\n" for number in range(self.count, self.count + 100))
-        run(*self.kcat, "-P", "-X", "enable.idempotence=true", input=records)
-        self.count += 100
-
-    def verify(self):
-        assert self.count > 0
-        read = run(*self.kcat, "-C", "-q", "-o", "beginning", "-e").split()
-        assert sorted(map(int, read)) == list(range(self.count)), f"read {len(read)} of {self.count} records"
+@pytest.fixture(scope="module")
+def debian():
+    tools.debian("systemd-nspawn:systemd-container")
+    return sandbox.debian_root("systemd", "dbus", "man-db")
 
 
-def check_lint():
+@pytest.fixture(scope="module")
+def image(debian):
+    tools.debian("buildah:buildah", "podman:podman", "/usr/lib/podman/netavark:netavark", "iptables:iptables",
+                 "/usr/lib/podman/aardvark-dns:aardvark-dns", "runc:runc", "go:golang-go")
+    # The module from which Docker takes its default seccomp profile.
+    module = json.loads(run("go", "mod", "download", "-json", "github.com/moby/profiles/seccomp@v0.3.0", cwd=WORK))
+    shutil.copy(Path(module["Dir"], "default.json"), WORK / "docker-seccomp.json")
+    storage = f'[storage]\ndriver = "overlay"\ngraphroot = "{WORK}/storage"\nrunroot = "{WORK}/run"\n'
+    (WORK / "storage.conf").write_text(storage)
+    # The base image is the Debian root, so that no registry is needed.
+    script = f"""base=$(buildah from scratch)
+        buildah add "$base" "$0" /
+        buildah commit --rm "$base" localhost/debian-base
+        buildah build --isolation chroot --build-arg BASE=localhost/debian-base --tag {IMAGE} {PACKAGES}/image"""
+    with mock.patch.dict(os.environ, CONTAINERS_STORAGE_CONF=str(WORK / "storage.conf")):
+        run("unshare", "--mount", "bash", "-ec", script, debian, stdin=subprocess.DEVNULL)
+        yield
+
+
+@pytest.fixture
+def host(isolated):
+    """Gives the check its own /etc/hosts and /run, and a bridge."""
+    (WORK / "hosts").write_text("127.0.0.1 localhost\n")
+    (WORK / "hosts").chmod(0o644)
+    run("mount", "--bind", WORK / "hosts", "/etc/hosts")
+    run("mount", "-t", "tmpfs", "tmpfs", "/run")
+    run("ip", "-batch", "-", input=f"link add bridge0 up type bridge\naddr add {SUBNET}.1/24 dev bridge0\n")
+
+
+def numbers(address):
+    return CheckedProducer({"bootstrap.servers": address, "log_level": 0}, "numbers", partitions=1)
+
+
+def assert_serves(address="localhost:9092"):
+    with numbers(address) as topic:
+        topic.write(100)
+        topic.verify()
+
+
+def test_lint():
+    tools.debian("lintian:lintian", "rpmlint:rpmlint")
     print(run("lintian", "--allow-root", "--fail-on", "error", package("deb")))
     passed("lintian reports no error")
     # The filter for static binaries is unused if BINARY is dynamic.
@@ -100,7 +151,6 @@ def check_lint():
     passed("every package has corelog and loadgen, stripped, and the license texts")
 
 
-# --- packages
 @contextlib.contextmanager
 def boot(root):
     """Boots `root` in this network namespace. Yields a function that runs a shell command in it."""
@@ -131,22 +181,22 @@ def boot(root):
         nspawn.wait(TIMEOUT_S)
 
 
-def freeze_thread(name):
-    """Stops one thread of the only broker, as a hung core would be, until the process is killed."""
+def freeze_thread(root, name):
+    """Stops one thread of the broker in `root`, as a hung core would be, until the process is killed."""
     ptrace_seize, ptrace_interrupt, wait_all = 0x4206, 0x4207, 0x40000000
     # The kernel's io_uring workers can have the same name, and are started later.
-    thread = min(
-        int(it.parent.name) for it in Path("/proc").glob("[0-9]*/task/*/comm") if it.read_text().strip() == name
-    )
+    threads = run("ps", "--no-headers", "-eL", "-o", "tid,comm").splitlines()
+    named = [int(tid) for tid, comm in (it.split(maxsplit=1) for it in threads) if comm == name]
+    thread = min(it for it in named if succeeds("test", f"/proc/{it}/root/usr", "-ef", root / "usr"))
     libc = ctypes.CDLL(None)
     assert libc.ptrace(ptrace_seize, thread, None, None) == 0 and libc.ptrace(ptrace_interrupt, thread, None, None) == 0
     while os.WIFSTOPPED(os.waitpid(thread, wait_all)[1]):
         pass
 
 
-def check_deb():
+def test_deb(debian, host, cleanup):
     root = WORK / "deb-root"
-    run("cp", "-a", DEBIAN, root)
+    run("cp", "-a", debian, root)
     shutil.copy(package("deb"), root / "corelog.deb")
     config = root / "etc/corelog/corelog.toml"
     with boot(root) as shell:
@@ -169,9 +219,9 @@ def check_deb():
         wait_until("the node waits for its peer", lambda: is_listening(9093))
         assert "waiting for the controllers" in show("StatusText")
         assert (show("ActiveState"), show("TimeoutStartUSec")) == ("activating", "infinity")
-        peer = Broker(
+        peer = cleanup.enter_context(Broker(
             [BINARY, "--node-id=2", "--controllers=1@127.0.0.1:9093,2@127.0.0.2:9093", "--listen=127.0.0.2:9092",
-             "--http=off", "--cores=0", "--memory=128MiB", f"--data-dir={WORK}/peer"], WORK / "peer.log").start()
+             "--http=off", "--cores=0", "--memory=128MiB", f"--data-dir={WORK}/peer"], WORK / "peer.log"))
         wait_until("the service is active", lambda: show("ActiveState") == "active")
         shell("systemctl stop corelog && rm -r /var/lib/corelog/*")
         peer.kill()
@@ -179,8 +229,9 @@ def check_deb():
 
         config.write_text(shipped)
         shell("systemctl enable --now corelog")
-        topic, pid = Topic("127.0.0.1:9092"), show("MainPID")
-        topic.produce()
+        pid = show("MainPID")
+        topic = cleanup.enter_context(numbers("127.0.0.1:9092"))
+        topic.write(100)
         topic.verify()
         assert shell(f"stat -c %U /proc/{pid}") == "corelog"
         assert shell("stat -c %U:%G:%a /var/lib/corelog /etc/corelog").split() == [
@@ -209,8 +260,7 @@ def check_deb():
         shell("systemctl daemon-reload && systemctl restart corelog")
         time.sleep(10)
         assert (show("NRestarts"), show("ActiveState")) == ("0", "active"), "the watchdog killed a healthy node"
-        freezer = multiprocessing.get_context("fork").Process(target=freeze_thread, args=["shard-0"], daemon=True)
-        freezer.start()
+        multiprocessing.get_context("fork").Process(target=freeze_thread, args=[root, "shard-0"], daemon=True).start()
         wait_until("systemd restarts the node", lambda: (show("NRestarts"), show("ActiveState")) == ("1", "active"))
         assert "Watchdog timeout" in shell("journalctl -u corelog")
         topic.verify()
@@ -236,9 +286,9 @@ def tutorial_script():
     return "\n".join([prelude, *steps, "loadgen run --duration 5s --rate 1000", clean_up])
 
 
-def check_tutorial():
+def test_tutorial(debian, host):
     root = WORK / "tutorial-root"
-    run("cp", "-a", DEBIAN, root)
+    run("cp", "-a", debian, root)
     shutil.copy(package("deb"), root / "corelog.deb")
     (root / "etc/hosts").write_text("127.0.0.1 localhost\n")
     (root / "tutorial.sh").write_text(tutorial_script())
@@ -257,10 +307,10 @@ def check_tutorial():
         passed("a removal stops the service and keeps its data")
 
 
-def check_rpm():
+def test_rpm(debian, host, cleanup):
     root = WORK / "rpm-root"
-    run("cp", "-a", DEBIAN, root)
-    topic = Topic("127.0.0.1:9092")
+    run("cp", "-a", debian, root)
+    topic = cleanup.enter_context(numbers("127.0.0.1:9092"))
     for is_first in (True, False):
         # Debian's packages are not in the RPM database.
         run("rpm", "--root", root, "--install", "--nodeps", package("rpm"))
@@ -268,7 +318,7 @@ def check_rpm():
             shell("systemctl start corelog")
             assert shell("stat -c %U /proc/$(systemctl show --value -p MainPID corelog)") == "corelog"
             if is_first:
-                topic.produce()
+                topic.write(100)
             topic.verify()
         run("rpm", "--root", root, "--erase", "corelog")
         assert not (root / "usr/bin/corelog").exists()
@@ -395,7 +445,16 @@ class Container:
         return "io_uring" in run(*self.runc("exec", "ls", "-l", "/proc/1/fd/"))
 
 
-def check_image():
+@pytest.fixture
+def containers(image, host):
+    yield
+    for container in (it for it in Container.all if it.process):
+        print(f"--- {container.name}", *container.log().splitlines()[-25:], sep="\n")
+        run(*container.runc("kill", "KILL"), check=False)
+        container.wait()
+
+
+def test_image(containers):
     def container(name, seccomp=None, **options):
         mounts = [(volume(name), "/var/lib/corelog", "rw")]
         return Container(name, mounts=mounts, seccomp=seccomp or seccomp_profile(), **options).start()
@@ -421,9 +480,7 @@ def check_image():
     assert node.wait() == 1 and "--insecure" in node.log()
     node = container("insecure", env=exposed | {"CORELOG_INSECURE": "true"})
     node.wait_for_log("listening on")
-    topic = Topic("insecure:9092")
-    topic.produce()
-    topic.verify()
+    assert_serves("insecure:9092")
     node.stop()
     passed("a plaintext listener beyond loopback needs CORELOG_INSECURE")
 
@@ -435,9 +492,7 @@ def check_image():
     mounts = [(volume("kafka"), "/var/lib/kafka/data", "rw")]
     node = Container("kafka", mounts=mounts, seccomp=seccomp_profile(), env=kafka).start()
     node.wait_for_log("cluster from-compose")
-    topic = Topic("kafka:9092")
-    topic.produce()
-    topic.verify()
+    assert_serves("kafka:9092")
     node.stop()
     passed("the variables of Apache Kafka's image configure the node")
 
@@ -466,8 +521,8 @@ def check_image():
 
 
 # --- Podman
-@functools.cache
-def configure_podman():
+@pytest.fixture
+def podman(image, host, monkeypatch):
     """Gives Podman runc and Docker's default seccomp profile, and keeps its state in the work directory."""
     (WORK / "containers.conf").write_text(f"""
         [containers]
@@ -485,7 +540,7 @@ def configure_podman():
         events_logger = "file"
         lock_type = "file"
     """)
-    os.environ["CONTAINERS_CONF"] = str(WORK / "containers.conf")
+    monkeypatch.setenv("CONTAINERS_CONF", str(WORK / "containers.conf"))
 
 
 @contextlib.contextmanager
@@ -509,15 +564,9 @@ def wait_for_output(container, words):
     wait_until(f"the container logs '{words}'", has_output, interval_s=0.5)
 
 
-def check_examples():
-    configure_podman()
+def test_examples(podman):
     page = (ROOT / "server/docs/testing-applications.md").read_text()
     run("podman", "network", "create", "examples")
-
-    def verify_from_host(address="localhost:9092"):
-        topic = Topic(address)
-        topic.produce()
-        topic.verify()
 
     def verify_from_container(address):
         client = ["podman", "run", "--rm", "--interactive", "--network=examples", IMAGE, "topic"]
@@ -542,7 +591,7 @@ def check_examples():
     for words in (command, command.replace(" --dev", "")):
         with podman_container(*words.split()) as container:
             wait_for_output(container, "listening on")
-            verify_from_host()
+            assert_serves()
             assert "numbers" in run("podman", "run", "--rm", "--network=host", IMAGE, "topic", "list")
             run("podman", "stop", "--time=60", container)
             assert run("podman", "wait", container) == "0"
@@ -551,12 +600,12 @@ def check_examples():
     compose = example("Docker Compose", "compose-spec")["services"]["kafka"]
     with service(compose["environment"], compose["ports"], "--health-cmd", compose["healthcheck"]["test"]) as container:
         wait_until_healthy(container)
-        verify_from_host()
+        assert_serves()
         verify_from_container("kafka:19092")
     github = example("GitHub Actions", "github-workflows")["jobs"]["test"]["services"]["kafka"]
     with service(github["env"], github["ports"], *shlex.split(github["options"])) as container:
         wait_until_healthy(container)
-        verify_from_host()
+        assert_serves()
     [gitlab] = example("GitLab CI", "gitlab-ci")["test"]["services"]
     with service(gitlab["variables"], []) as container:
         wait_for_output(container, "listening on")
@@ -582,7 +631,7 @@ def check_examples():
                 f"install /dev/stdin {path}.new && mv {path}.new {path}", input=script)
             wait_for_output(container, awaited)
             assert awaited in run("podman", "logs", container), "the line is not on standard output"
-            verify_from_host("127.0.0.1:32092")
+            assert_serves("127.0.0.1:32092")
             assert int(run("podman", "exec", container, "du", "-sm", "/var/lib/corelog").split()[0]) <= 64
     passed("the start scripts of Testcontainers for .NET and Rust start a small broker")
 
@@ -605,7 +654,9 @@ def render(name, values):
     return {kind: sorted(found, key=lambda it: it["metadata"]["name"]) for kind, found in objects.items()}
 
 
-def check_chart():
+def test_chart():
+    tools.conda("helm", "kubernetes-helm")
+    tools.unpack_debian("promtool", "prometheus")
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
     assert chart["appVersion"] == run(BINARY, "--version").split()[1]
     passed("the chart names the current version")
@@ -685,45 +736,6 @@ def check_chart():
         ("twice", {"external": {"addresses": THREE_ADDRESSES[:1] * 3}}),
         ("external.insecure", {"tls": {"enabled": False}, "external": {"addresses": THREE_ADDRESSES}}),
     ]:
-        try:
+        with pytest.raises(AssertionError, match=re.escape(words)):
             render("corelog", values)
-        except AssertionError as error:
-            assert words in str(error), error
-        else:
-            raise AssertionError(f"the chart accepts {values}")
     passed("the chart refuses values that cannot work, and gives the reason")
-
-
-def main():
-    checks = {name.removeprefix("check_"): check for name, check in globals().items() if name.startswith("check_")}
-    selected = sys.argv[3:] or list(checks)
-    if unknown := set(selected) - set(checks):
-        sys.exit(f"unknown check {', '.join(unknown)}; expected one of: {', '.join(checks)}")
-    (WORK / "hosts").write_text("127.0.0.1 localhost\n")
-    (WORK / "hosts").chmod(0o644)
-    run("mount", "--bind", WORK / "hosts", "/etc/hosts")
-    run("mount", "-t", "tmpfs", "tmpfs", "/run")
-    run(
-        "ip",
-        "-batch",
-        "-",
-        input=f"link set lo up\nlink add bridge0 up type bridge\naddr add {SUBNET}.1/24 dev bridge0\n",
-    )
-    failed = []
-    for name in selected:
-        print(name, flush=True)
-        first = len(Container.all)
-        try:
-            checks[name]()
-        except Exception:
-            failed.append(name)
-            traceback.print_exc(file=sys.stdout)
-            for container in (it for it in Container.all[first:] if it.process):
-                print(f"--- {container.name}", *container.log().splitlines()[-25:], sep="\n")
-                run(*container.runc("kill", "KILL"), check=False)
-                container.wait()
-    print(f"deploy: FAILED: {', '.join(failed)}" if failed else "deploy: passed")
-    sys.exit(bool(failed))
-
-
-main()

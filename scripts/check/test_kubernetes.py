@@ -1,23 +1,190 @@
-"""The cases of kubernetes.sh, which runs this file in its sandbox. Arguments: [CASE...]"""
+"""Tests the Helm chart and the commands of server/docs/kubernetes.md on a real Kubernetes with one worker node.
+
+It runs in the sandbox of lib/sandbox.py, and needs Debian 12 and micromamba.
+"""
 
 import contextlib
 import json
 import os
+import re
 import secrets
 import signal
-import sys
+import subprocess
+import tempfile
 import time
-import traceback
 from pathlib import Path
 
+import pytest
+import sandbox
+import tools
 import yaml
-from brokers import Broker
+from brokers import Broker, wait_until
+from checked_producer import IDEMPOTENT, CheckedProducer
 from confluent_kafka import KafkaException, Producer
-from release import CHART, SMALL, TIMEOUT_S, Release, documented, merged, run, wait
+from tools import ROOT
 
+pytestmark = [pytest.mark.nightly, pytest.mark.root, pytest.mark.timeout(3600)]
+
+CHART = ROOT / "server/deploy/helm"
+# Not in /tmp, which may be a tmpfs without direct I/O.
+WORK = Path(f"/var/tmp/corelog-kubernetes.{os.getpid()}")
+REPOSITORY = "registry.example.org/corelog"
+PROGRAMS = ["kubernetes=1.34", "kubernetes-helm=4", "etcd", "coredns"]
+TIMEOUT_S = 600
+# The sandbox has one worker node, and enforces no limits.
+SMALL = {
+    "antiAffinity": "preferred",
+    "resources": {"requests": {"cpu": "100m", "memory": "256Mi"}},
+    # A busy test machine must not degrade a broker.
+    "config": {"shards": 1, "memory": "256MiB", "auto.broker.degrade.enable": False},
+}
 # Keeps a new pod from starting while its volume has the file `hold`.
 HOLD = {"name": "hold", "command": ["sh", "-c", "trap exit TERM; while [ -e /data/hold ]; do sleep 1; done"],
         "volumeMounts": [{"name": "data", "mountPath": "/data"}]}
+
+
+def run(*words, fails=False, **options):
+    """Returns the standard output, or all output of a command that must fail."""
+    done = subprocess.run(list(map(str, words)), capture_output=True, text=True, timeout=2 * TIMEOUT_S, **options)
+    assert (done.returncode != 0) == fails, f"{words} exited with {done.returncode}:\n{done.stdout}{done.stderr}"
+    return done.stdout + done.stderr if fails else done.stdout
+
+
+def wait(description, condition):
+    return wait_until(description, condition, TIMEOUT_S, interval_s=3, ignoring=(KeyError, AssertionError))
+
+
+def documented(words):
+    """Returns the one code block of kubernetes.md that contains `words`."""
+    page = (ROOT / "server/docs/kubernetes.md").read_text()
+    [block] = [it for it in re.findall(r"^```\w+\n(.*?)^```", page, re.MULTILINE | re.DOTALL) if words in it]
+    return block
+
+
+def merged(base, changes):
+    if not (isinstance(base, dict) and isinstance(changes, dict)):
+        return changes
+    return base | {key: merged(base.get(key), value) for key, value in changes.items()}
+
+
+class Release:
+    """The release `corelog` in a namespace. The ordinal of a pod is called its node."""
+
+    def __init__(self, namespace):
+        self.namespace = namespace
+        self.domain = f"corelog.{namespace}.svc"
+        self.folder = Path(tempfile.mkdtemp(dir=WORK))
+        (self.folder / "server").symlink_to(ROOT / "server")
+        self.login = ["-b", f"{self.domain}:9092", "--command-config", self.folder / "certs/client-admin.properties"]
+        self.values = {}
+        self.volumes = {}
+
+    def shell(self, script):
+        prelude = f"""NAMESPACE={self.namespace} DOMAIN={self.domain}
+            corelog() {{ "$BROKER" "$@"; }}
+            sudo() {{ "$@"; }}
+            """
+        return run("bash", "-euo", "pipefail", "-c", prelude + script, cwd=self.folder)
+
+    def kubectl(self, *words, **options):
+        return run("kubectl", "-n", self.namespace, *words, **options)
+
+    def helm(self, *words, **options):
+        return run("helm", "-n", self.namespace, *words, f"--timeout={TIMEOUT_S}s", cwd=self.folder, **options)
+
+    def corelog(self, command):
+        return run(os.environ["BROKER"], *command.split(), *self.login)
+
+    def get(self, *words):
+        return json.loads(self.kubectl("get", *words, "--output=json"))
+
+    def write_values(self, values):
+        (self.folder / "values.yaml").write_text(yaml.safe_dump(values))
+
+    def upgrade(self, changes):
+        """Applies the changes, without waiting for the rollout."""
+        self.values = merged(self.values, changes)
+        self.write_values(self.values)
+        self.helm("upgrade", "corelog", CHART, "--values=values.yaml")
+
+    def expect_refusal(self, changes, *phrases):
+        before = self.get("statefulset/corelog")["spec"]
+        self.write_values(merged(self.values, changes))
+        output = self.helm("upgrade", "corelog", CHART, "--values=values.yaml", fails=True)
+        self.write_values(self.values)
+        assert all(it in output for it in phrases), output
+        assert self.get("statefulset/corelog")["spec"] == before
+        print("     ", re.search("Refused.*", output)[0])
+
+    def pods(self):
+        pods = self.get("pods", "--selector=app.kubernetes.io/name=corelog")["items"]
+        return {int(it["metadata"]["name"].split("-")[-1]): it for it in pods}
+
+    def processes(self, *nodes):
+        """Returns a value that changes as soon as the pod of one of the nodes begins to terminate."""
+        pods = self.pods()
+        return [(it["metadata"]["uid"], it["metadata"].get("deletionTimestamp"),
+                 it["status"]["containerStatuses"][0]["restartCount"]) for it in map(pods.__getitem__, nodes)]
+
+    def await_rollout(self):
+        self.kubectl("rollout", "status", "statefulset/corelog", f"--timeout={TIMEOUT_S}s")
+
+    def await_ready(self, node):
+        wait(f"pod {node} is ready", lambda: self.pods()[node]["status"]["containerStatuses"][0]["ready"])
+
+    def await_name(self, node):
+        """Waits until the DNS cache has dropped its answers from before the pod."""
+        address = self.pods()[node]["status"]["podIP"]
+        name = f"corelog-{node}.{self.domain}"
+        wait(f"{name} resolves", lambda: address in run("getent", "ahostsv4", name).split())
+
+    def await_pending(self, node):
+        wait(f"pod {node} is pending", lambda: self.pods()[node]["status"]["phase"] == "Pending")
+
+    def await_event(self, node, words):
+        def find():
+            events = self.get("events", f"--field-selector=involvedObject.uid={self.pods()[node]['metadata']['uid']}")
+            return next((it["message"] for it in events["items"] if words in it["message"]), None)
+
+        print("     ", wait(f"pod {node} reports '{words}'", find).strip())
+
+    def provide_volumes(self, *nodes):
+        """Stands in for a storage provisioner."""
+        for node in nodes:
+            self.volumes[node] = Path(tempfile.mkdtemp(dir=self.folder))
+            worker = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}
+            self.kubectl("create", "--validate=false", "--filename=-", input=json.dumps({
+                "apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"generateName": "volume-"},
+                "spec": {"capacity": {"storage": "500Gi"}, "accessModes": ["ReadWriteOnce"],
+                         "claimRef": {"namespace": self.namespace, "name": f"data-corelog-{node}"},
+                         "local": {"path": str(self.volumes[node])},
+                         "nodeAffinity": {"required": {"nodeSelectorTerms": [worker]}}}}))
+
+    def describe(self):
+        return self.shell("""kubectl -n $NAMESPACE get pods
+            kubectl -n $NAMESPACE events | tail -n 20
+            kubectl -n $NAMESPACE logs -l app.kubernetes.io/instance --all-containers --prefix 2>&1 || true""")
+
+    def delete(self):
+        self.shell("""helm -n $NAMESPACE uninstall corelog --ignore-not-found
+            kubectl -n $NAMESPACE delete jobs,pods,pvc,pv --all --now
+            [ $NAMESPACE = default ] || kubectl delete namespace $NAMESPACE --ignore-not-found""")
+
+    @contextlib.contextmanager
+    def writing(self, max_delay_s=10):
+        """Writes to a new topic during the block. Every record must be acknowledged in time, and be read afterwards."""
+        topic = f"numbers-{secrets.token_hex(4)}"
+        self.corelog(f"topic create {topic} --partitions 6")
+        key = str(self.folder / "certs/client-admin.pem")
+        connection = {
+            "bootstrap.servers": f"{self.domain}:9092", "security.protocol": "SSL", "log_level": 0,
+            "ssl.ca.location": str(self.folder / "certs/ca.pem"), "ssl.key.location": key,
+            "ssl.certificate.location": key}
+        client = IDEMPOTENT | {"message.timeout.ms": 1000 * TIMEOUT_S}
+        with CheckedProducer(connection, topic, 6, clients=[client], per_second=10).start() as producer:
+            yield
+            producer.verify()
+            assert producer.latency_s(100) <= max_delay_s
 
 
 def passed(description):
@@ -45,13 +212,54 @@ def held(release, node):
     marker.unlink()
 
 
+@pytest.fixture(scope="module")
+def kubernetes(corelog, loadgen, last_release):
+    """Moves the checks into a sandbox with Kubernetes, which has the image of this build and of the last release."""
+    tools.debian("openssl:openssl", "curl:curl")
+
+    def install(folder):
+        tools.run("micromamba", "create", "--yes", "--quiet", "-p", folder / "env", "--channel=conda-forge", *PROGRAMS)
+
+    programs = tools.cached("kubernetes", PROGRAMS, install)
+    brokers = {yaml.safe_load((CHART / "Chart.yaml").read_text())["appVersion"]: corelog, "released": last_release}
+    with contextlib.ExitStack() as stack:
+        stack.callback(run, "rm", "-rf", "--one-file-system", WORK)
+        for tag, broker in brokers.items():
+            run("env", f"BINARY={broker}", f"LOADGEN={loadgen}", f"OUT={WORK / tag}", CHART / "../build.sh", "image")
+        init = stack.enter_context(sandbox.sandbox(WORK / "sandbox"))
+        os.environ.update(PATH=f"{programs}/env/bin:{os.environ['PATH']}", KUBECONFIG="/run/kubernetes/kubeconfig",
+                          KUBECACHEDIR="/run/kubernetes/cache")
+        for tag in brokers:
+            run("docker", "build", "--quiet", "--tag", f"{REPOSITORY}:{tag}", WORK / tag / "image")
+        sandbox.run_inside(init, sandbox.SCRIPTS / "kubernetes.sh", *(f"{REPOSITORY}:{tag}" for tag in brokers))
+        yield
+
+
+@contextlib.contextmanager
+def temporary_release(namespace):
+    release = Release(namespace)
+    try:
+        yield release
+    finally:
+        print(release.describe())
+        release.delete()
+
+
+@pytest.fixture
+def empty_release(kubernetes):
+    with temporary_release("streaming") as release:
+        yield release
+
+
 def prepare_cluster(release):
     release.shell(documented("corelog cert").replace('.cluster.local"', '.cluster.local,worker"'))
     release.kubectl("label", "namespace", release.namespace, "pod-security.kubernetes.io/enforce=restricted")
     release.provide_volumes(0, 1, 2)
 
 
-def install_cluster(release):
+@pytest.fixture
+def release(empty_release):
+    release = empty_release
     prepare_cluster(release)
     release.values = merged(yaml.safe_load(documented("className")), SMALL)
     release.values |= with_nodes(3) | {"pinnedCores": False, "initContainers": [HOLD]}
@@ -60,6 +268,7 @@ def install_cluster(release):
     release.shell(documented("preflight.yaml"))
     assert "The cluster is healthy" in release.shell(documented("cluster status"))
     passed("the documented commands install a secure cluster, under the restricted pod policy")
+    return release
 
 
 def password_client(release, address, password=None):
@@ -80,7 +289,8 @@ def write_with_password(release, address):
     return sorted(f"{it.host}:{it.port}" for it in producer.list_topics(timeout=60).brokers.values())
 
 
-def development(release):
+def test_development(kubernetes, cleanup):
+    release = cleanup.enter_context(temporary_release("default"))
     release.provide_volumes(0)
     release.shell(documented("nodes=1"))
     release.login = ["-b", f"{release.domain}:9092"]
@@ -106,7 +316,7 @@ def development(release):
     passed("pinnedCores starts a pod only if it has exactly its CPUs, and the seccomp profile allows io_uring")
 
 
-def access(release):
+def test_access(release):
     release.corelog("topic create logins")
     for name in ("corelog", "corelog.streaming", release.domain, f"{release.domain}.cluster.local"):
         assert write_with_password(release, f"{name}:9095")[2] == f"corelog-2.{release.domain}:9095"
@@ -127,11 +337,11 @@ def access(release):
     monitor = release.helm("template", "corelog", CHART, "--set=metrics.podMonitor.enabled=true",
                            "--show-only=templates/pod-monitor.yaml")
     [endpoint] = yaml.safe_load(monitor)["spec"]["podMetricsEndpoints"]
-    Path("ca.pem").write_text(secret(endpoint["tlsConfig"]["ca"]["secret"]))
+    (release.folder / "ca.pem").write_text(secret(endpoint["tlsConfig"]["ca"]["secret"]))
     token = secret(endpoint["authorization"]["credentials"])
     url = f"{endpoint['scheme']}://{endpoint['tlsConfig']['serverName']}:9644"
     for pod in release.pods().values():
-        flags = ["--cacert", "ca.pem", "--connect-to", f"::{pod['status']['podIP']}:"]
+        flags = ["--cacert", release.folder / "ca.pem", "--connect-to", f"::{pod['status']['podIP']}:"]
         assert 'rack="zone-a"' in curl(*flags, "--oauth2-bearer", token, url + endpoint["path"])
         assert all("401" in curl(*flags, url + path, fails=True) for path in ("/metrics", "/preflight?restart"))
     assert release.corelog("cluster status").count("zone-a") == 3
@@ -142,10 +352,10 @@ def access(release):
     passed("the node's container has no Kubernetes token, and logs only JSON")
 
 
-def upgrade(release):
+def test_upgrade(release, loadgen):
     before = release.processes(0, 1, 2)
-    command = [os.environ["LOADGEN"], "run", *release.login, "--rate=100", "--warmup=1s", f"--duration={TIMEOUT_S}s",
-               "--timeout=90s", "--json=load.json", "--quiet"]
+    command = [loadgen, "run", *release.login, "--rate=100", "--warmup=1s", f"--duration={TIMEOUT_S}s",
+               "--timeout=90s", f"--json={release.folder}/load.json", "--quiet"]
     with release.writing(), Broker(command, release.folder / "loadgen.log") as load:
         wait("loadgen has created its topic", lambda: "loadgen" in release.corelog("topic list"))
         release.upgrade(new_setting())
@@ -170,7 +380,7 @@ def upgrade(release):
     passed("a setting that crashes the first pod is rolled back, and no other pod restarts")
 
 
-def pending(release):
+def test_pending(release):
     with release.writing():
         release.kubectl("delete", "pvc/data-corelog-0", "pod/corelog-0")
         release.await_pending(0)
@@ -196,7 +406,7 @@ def pending(release):
     passed("allowUnhealthy overrides both checks")
 
 
-def failure(release):
+def test_failure(release):
     for restarting, failing, spared in ((2, 0, 1), (2, 1, 0), (1, 2, 0)):
         before = release.processes(spared)
         # Two pods are down for a moment, so writes wait.
@@ -217,7 +427,7 @@ def failure(release):
         passed(f"pod {failing} fails while pod {restarting} restarts; the rollout halts until the repair")
 
 
-def degraded(release):
+def test_degraded(release):
     with release.writing():
         before = release.processes(0, 1)
         with held(release, 2):
@@ -235,7 +445,7 @@ def degraded(release):
     release.await_rollout()
 
 
-def scaling(release):
+def test_scaling(release):
     before = release.processes(0, 1, 2)
     release.upgrade(with_nodes(4))
     release.await_pending(3)
@@ -270,7 +480,7 @@ def scaling(release):
     passed("scaling from four nodes to three is refused before a decommission, and succeeds after it")
 
 
-def cold_start(release):
+def test_cold_start(release):
     with release.writing(max_delay_s=TIMEOUT_S):
         with held(release, 0):
             release.kubectl("delete", "pods", "--all", "--now")
@@ -280,57 +490,24 @@ def cold_start(release):
     passed("the cluster returns after all pods were deleted, and no pod is held outside a rollout")
 
 
-def from_0_1_0(release):
+def test_from_last_release(empty_release):
+    release = empty_release
+
     def claims():
         return [(it["metadata"]["uid"], it["spec"]["volumeName"]) for it in release.get("pvc")["items"]]
 
     prepare_cluster(release)
-    image = {"repository": "registry.example.org/corelog", "tag": "released"}
+    image = {"repository": REPOSITORY, "tag": "released"}
     release.write_values(SMALL | {"image": image, "config": {"shards": 1, "memory": "256MiB"}})
-    release.helm("install", "corelog", Path("chart-0.1.0").resolve(), "--values=values.yaml", "--wait")
+    commit = run(ROOT / "scripts/saved-build.sh", "--commit", tools.LAST_RELEASE).strip()
+    run("git", "archive", "--prefix=old/", f"--output={WORK}/chart.tgz", f"{commit}:server/deploy/helm", cwd=ROOT)
+    release.helm("install", "corelog", WORK / "chart.tgz", "--values=values.yaml", "--wait")
     before = claims()
     with release.writing():
         release.helm("upgrade", "corelog", CHART, "--reuse-values", "--wait",
                      "--set=image.tag=,sasl.secretName=corelog-users,rack.nodeLabel=topology.kubernetes.io/zone")
     assert claims() == before
-    assert "from corelog.version 1" in release.corelog("cluster upgrade --yes")
+    assert "from corelog.version 3" in release.corelog("cluster upgrade --yes")
     release.corelog("topic create logins")
     write_with_password(release, "corelog:9095")
-    passed("an installation of 0.1.0 upgrades under load, keeps its volumes and records, and gains SASL")
-
-
-CASES = {"development": development, "access": access, "upgrade": upgrade, "pending": pending, "failure": failure,
-         "degraded": degraded, "scaling": scaling, "cold-start": cold_start, "from-0.1.0": from_0_1_0}
-
-
-def main():
-    sys.stdout.reconfigure(line_buffering=True)
-    selected = sys.argv[1:] or list(CASES)
-    if unknown := set(selected) - set(CASES):
-        sys.exit(f"unknown case {', '.join(unknown)}; expected one of: {', '.join(CASES)}")
-    failed = []
-    release = None
-    is_reusable = False
-    for name in selected:
-        print(name)
-        case = CASES[name]
-        uses_cluster = case not in (development, from_0_1_0)
-        try:
-            if not (uses_cluster and is_reusable):
-                if release:
-                    release.delete()
-                release = Release("default" if case is development else "streaming")
-                if uses_cluster:
-                    install_cluster(release)
-            case(release)
-            is_reusable = uses_cluster
-        except Exception:
-            failed.append(name)
-            is_reusable = False
-            print(traceback.format_exc(), release.describe())
-    print(f"kubernetes: FAILED: {', '.join(failed)}" if failed else "kubernetes: passed")
-    sys.exit(bool(failed))
-
-
-if __name__ == "__main__":
-    main()
+    passed("an installation of the last release upgrades under load, keeps its volumes and records, and gains SASL")

@@ -3,7 +3,7 @@
 # Ends with a table of steps and times. Longer checks are in nightly.sh.
 # Needs root, for loop devices and to install Debian packages. The workspace tests run as an ordinary user.
 #   scripts/ci.sh           run all steps, which must end within 70 minutes on a slow machine with two CPUs
-#   scripts/ci.sh STEP...   run the named steps; `scripts` stands for all steps that start the broker's binary
+#   scripts/ci.sh STEP...   run the named steps; `checks` and `measuring-checks` start the broker's binary
 # Environment (defaults in parentheses):
 #   PROFILE   Cargo profile of an existing build for the named steps (none: the binaries of the step `build`)
 #   CI_CACHE  folder for the build, whose dependencies the next run reuses ($XDG_CACHE_HOME/corelog-ci)
@@ -20,6 +20,8 @@ export CARGO_TARGET_DIR=$CI_CACHE/target CARGO_INCREMENTAL=0
 export CARGO_PROFILE_DEV_OPT_LEVEL=2 CARGO_PROFILE_DEV_CODEGEN_UNITS=1 UNOPTIMIZED_TESTS=1
 # Without io_uring, the tests that need it would be skipped.
 export REQUIRE_IO_URING=1
+OTHER_WORKSPACES=(engine/model/Cargo.toml engine/fuzz/Cargo.toml)
+LINT=scripts/check/test_lint.py
 BINARIES=$CARGO_TARGET_DIR/debug
 if [[ $# -gt 0 && " $* " != *' build '* && -n ${PROFILE:-} ]]; then BINARIES=$(profile_dir "$PROFILE"); fi
 export BROKER=$BINARIES/corelog LOADGEN=$BINARIES/loadgen
@@ -51,52 +53,37 @@ prepare_cache() {
     echo "$inputs" >"$CI_CACHE/inputs" && echo "$ROOT" >"$CI_CACHE/checkout"
 }
 
-step_packages() {
-  install_missing python3:python3-venv kcat:kcat javac:default-jdk-headless mvn:maven node:nodejs npm:npm go:golang-go \
-    openssl:openssl sslscan:sslscan mkfs.ext4:e2fsprogs losetup:mount setpriv:util-linux chromium:chromium
+# The checks install further packages. These are needed by the build, or by two steps at once.
+step_packages() { install_missing python3:python3-venv setpriv:util-linux openssl:openssl; }
+step_format() {
+  for manifest in Cargo.toml "${OTHER_WORKSPACES[@]}"; do "$CARGO" fmt --manifest-path "$manifest" --all --check; done
 }
-step_format() { "$CARGO" fmt --all --check; }
-step_lint_scripts() { scripts/check/lint-scripts.sh; }
+step_lint_scripts() { scripts/test.sh "$LINT"; }
 step_build() { test_unprivileged --workspace --no-run; }
 step_test() { test_unprivileged --workspace; }
 # The long tests wait less than the others, and need more memory.
 LONG_TESTS=(--no-fail-fast -- --ignored --skip manual_ --test-threads 3)
 step_long_tests() { test_unprivileged --workspace --exclude corelog-simulation --tests "${LONG_TESTS[@]}"; }
 step_long_simulations() { test_unprivileged --workspace --test simulation "${LONG_TESTS[@]}"; }
-step_clippy() { "$CARGO" clippy --workspace --all-targets -- -D warnings; }
+step_clippy() {
+  "$CARGO" clippy --workspace --all-targets -- -D warnings
+  for manifest in "${OTHER_WORKSPACES[@]}"; do
+    # Clippy links nothing, so libFuzzer need not be compiled.
+    CUSTOM_LIBFUZZER_PATH=/nonexistent/libfuzzer.a \
+      "$CARGO" clippy --manifest-path "$manifest" --locked --all-features --all-targets -- -D warnings
+  done
+}
 step_doc() { RUSTDOCFLAGS="-D warnings" "$CARGO" doc --workspace --no-deps --document-private-items; }
 step_quick_models() { scripts/check/models.sh quick; }
-step_flush_count() { timeout 900 scripts/check/flush-count.sh; }
-# A short part of the nightly steps `no-io-uring` and `epoll`.
-step_epoll() {
-  CORELOG_IO=epoll timeout 900 scripts/check/flush-count.sh
-  CORELOG_DIRECT_IO=off CYCLES=4 timeout 900 scripts/check/without-io-uring.py scripts/chaos/kill9.sh
-}
-step_bad_disk() { timeout 900 scripts/chaos/bad-disk.sh; }
-step_loadgen() { timeout 900 scripts/check/loadgen.sh; }
-step_tiered_s3() { timeout 900 scripts/check/tiered-s3.sh; }
-step_scaling() { timeout 900 scripts/chaos/scaling.sh; }
-step_monitoring() { timeout 900 scripts/check/monitoring.sh; }
-step_console() { timeout 900 scripts/check/console.sh; }
-step_migration() { timeout 900 scripts/chaos/mirror.sh migration; }
-step_schemas() { timeout 900 scripts/check/schemas.sh; }
-step_interop() { timeout 2100 scripts/interop/run.sh; }
-
-# These steps measure the broker, so they must not run beside a background step.
-MEASURING_SCRIPTS=(flush-count loadgen)
-OTHER_SCRIPTS=(epoll bad-disk tiered-s3 scaling monitoring migration console schemas interop)
+step_checks() { timeout 3000 scripts/test.sh -m 'ci and not measuring' --ignore "$LINT"; }
+# Nothing may run beside this step.
+step_measuring_checks() { timeout 900 scripts/test.sh -m 'ci and measuring'; }
 
 for name in "$@"; do
-  [[ $name == scripts || $(type -t "step_${name//-/_}") == function ]] || { echo "unknown step '$name'" >&2; exit 2; }
+  [[ $(type -t "step_${name//-/_}") == function ]] || { echo "unknown step '$name'" >&2; exit 2; }
 done
 lock_cache && prepare_cache "$@" || exit 1
-echo "the scripts use $BROKER"
-for name in "$@"; do
-  case $name in
-    scripts) run_steps "${MEASURING_SCRIPTS[@]}" "${OTHER_SCRIPTS[@]}" ;;
-    *) run_steps "$name" ;;
-  esac
-done
+run_steps "$@"
 if [ $# = 0 ]; then
   run_steps packages format
   # The end of the build leaves a CPU idle, and tests of real processes mostly wait. CPU-bound steps take that time.
@@ -106,8 +93,8 @@ if [ $# = 0 ]; then
   run_steps long-tests
   # These two hold Cargo's lock, so they begin after the last foreground step that needs it.
   run_steps_in_background clippy doc
-  run_steps "${OTHER_SCRIPTS[@]}"
+  run_steps checks
   wait
-  run_steps "${MEASURING_SCRIPTS[@]}"
+  run_steps measuring-checks
 fi
 report

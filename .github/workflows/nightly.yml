@@ -9,7 +9,7 @@ concurrency: nightly
 jobs:
   list:
     runs-on: ubuntu-24.04
-    timeout-minutes: 5
+    timeout-minutes: 10
     outputs:
       steps: ${{ steps.list.outputs.steps }}
     steps:

@@ -4,7 +4,6 @@
 #   scripts/check/fuzz.sh [SECONDS]    fuzz each target for this long (60)
 #   scripts/check/fuzz.sh TARGET FILE  replay a saved input
 #   scripts/check/fuzz.sh seeds        generate engine/fuzz/seeds again
-#   scripts/check/fuzz.sh check        only check that every target and the seed generator compile
 #   TARGETS         targets to run ("frame request batch file remote mirror security"); the last four are slow to build
 #   JOBS            targets that run at the same time (the number of CPUs)
 #   CARGO           cargo command
@@ -15,11 +14,6 @@ set -euo pipefail
 [ $# -lt 2 ] || INPUT=$(realpath "$2")
 cd "$(dirname "$0")/../../engine"
 CARGO=${CARGO:-cargo}
-if [ "${1:-}" = check ]; then
-  # A check links nothing, so libFuzzer need not be compiled.
-  CUSTOM_LIBFUZZER_PATH=/nonexistent/libfuzzer.a \
-    exec "$CARGO" check --manifest-path fuzz/Cargo.toml --all-features --bins --examples
-fi
 command -v c++ >/dev/null || { echo "fuzz: skipped, there is no C++ compiler"; exit 77; }
 TARGETS=${TARGETS:-frame request batch file remote mirror security}
 FEATURES=

@@ -1,7 +1,7 @@
-# Step runner, sourced by ci.sh and nightly.sh. The step `some-name` is the function `step_some_name`.
+# Step runner, sourced by ci.sh and nightly.sh. The step `some-name` is the function `step_some_name`. A step that
+# is the path of a Python file is the call `run_checks PATH`.
 #
-# A step runs in a subshell under `set -e`. Every non-zero status is a failure, including 77, which the other scripts
-# use for "cannot run on this machine". A failure does not stop later steps.
+# A step runs in a subshell under `set -e`. Every non-zero status is a failure. A failure does not stop later steps.
 # Do not call the run_* functions in a condition or an `&&` list: Bash ignores `set -e` there.
 
 export CARGO=${CARGO:-cargo}
@@ -15,6 +15,9 @@ print_children_cpu_seconds() {
   awk -F '[ms ]' 'NR == 2 { printf "%d\n", 60 * ($1 + $4) + $2 + $5 }' "$STEP_DIR/times.$BASHPID"
 }
 
+# step_file NAME: prints the path of the file with the result of that step.
+step_file() { echo "$STEP_DIR/${1//\//-}"; }
+
 # run_steps NAME...: runs the steps in order and records each result.
 run_steps() {
   local name start status result cpu
@@ -23,20 +26,19 @@ run_steps() {
     echo "=== $name"
     start=$SECONDS
     (
-      (set -e; "step_${name//-/_}")
+      (set -e; if [[ $name == *.py ]]; then run_checks "$name"; else "step_${name//-/_}"; fi)
       status=$?
-      print_children_cpu_seconds >"$STEP_DIR/$name.cpu"
+      print_children_cpu_seconds >"$(step_file "$name").cpu"
       exit "$status"
     )
     status=$?
-    read -r cpu <"$STEP_DIR/$name.cpu"
+    read -r cpu <"$(step_file "$name").cpu"
     case $status in
       0) result=passed ;;
-      77) result="FAILED (cannot run on this machine)" ;;
       124) result="FAILED (timed out)" ;;
       *) result="FAILED (status $status)" ;;
     esac
-    echo "$((SECONDS - start)) $cpu $result" >"$STEP_DIR/$name"
+    echo "$((SECONDS - start)) $cpu $result" >"$(step_file "$name")"
     echo "=== $name: $result after $((SECONDS - start)) s"
   done
 }
@@ -61,14 +63,14 @@ report() {
   wait
   for name in "${STEPS[@]}"; do [ ! -f "$STEP_DIR/$name.background" ] || cat "$STEP_DIR/$name.background"; done
   print_test_failures
-  printf '\n%-18s %8s %12s  %s\n' step seconds 'CPU seconds' result
+  printf '\n%8s %12s  %-24s %s\n' seconds 'CPU seconds' result step
   for name in "${STEPS[@]}"; do
     seconds=- cpu=- result="FAILED (did not finish)"
-    [ ! -f "$STEP_DIR/$name" ] || read -r seconds cpu result <"$STEP_DIR/$name"
+    [ ! -f "$(step_file "$name")" ] || read -r seconds cpu result <"$(step_file "$name")"
     [ "$result" = passed ] || failed=$((failed + 1))
-    printf '%-18s %8s %12s  %s\n' "$name" "$seconds" "$cpu" "$result"
+    printf '%8s %12s  %-24s %s\n' "$seconds" "$cpu" "$result" "$name"
   done
-  printf '%-18s %8s %12s  %s\n' "total elapsed" "$SECONDS" '' "$((${#STEPS[@]} - failed)) passed, $failed failed"
+  printf '%8s %12s  %-24s %s\n' "$SECONDS" '' "$((${#STEPS[@]} - failed)) passed, $failed failed" "total elapsed"
   [ "$failed" = 0 ]
 }
 

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # The checks that take too long for ci.sh. A full run takes several hours and should have the machine to itself.
 # A step that cannot run fails. Many steps need root or micromamba, and `advisories` needs github.com.
-# Each file with checks that have the marker `nightly` is a step, such as scripts/chaos/test_kill9.py.
+# Each file or folder of checks with the marker `nightly` is a step, such as scripts/chaos/test_kill9.py.
 #   scripts/nightly.sh           run all steps
 #   scripts/nightly.sh STEP...   run the named steps
 #   scripts/nightly.sh --list    list the steps
@@ -33,17 +33,16 @@ NAMED_STEPS=(deny advisories check models default-tests strict-tests release-che
   planted-bugs node-seeds log-seeds protocol-seeds
   uneven-seeds cluster-seeds combined-seeds mirror-seeds schema-seeds gray-matrix large-failover requests http-requests
   fuzz many-cpus no-io-uring workflows)
-SOAK=scripts/chaos/soak/test_soak.py
 # The checks write up to 7 GB with direct I/O, and /tmp may be a tmpfs.
 export TMPDIR=${TMPDIR:-/var/tmp}
 
 list_steps() {
   printf '%s\n' "${NAMED_STEPS[@]}"
-  scripts/test.sh --collect-only -qq -m nightly | sed -n 's/::.*//p' | uniq
+  scripts/test.sh --collect-only -qq -m nightly | sed -n 's/::.*//p' | cut -d / -f 1-3 | uniq
 }
-# run_checks FILE: the step of a file of checks.
+# run_checks PATH: the step of a file or folder of checks.
 run_checks() {
-  if [[ $1 == "$SOAK" && -z ${ARCHIVE:-} ]]; then
+  if [[ $1 == scripts/chaos/soak && -z ${ARCHIVE:-} ]]; then
     OUT=$STEP_DIR/soak-packages server/deploy/build.sh tar
     ARCHIVE=$(echo "$STEP_DIR"/soak-packages/corelog-*.tar.gz)
     export ARCHIVE
@@ -143,7 +142,7 @@ case ${1:-} in
   -h | --help) sed -n '2,/^set /{/^#/s/^# \?//p}' scripts/nightly.sh; exit ;;
 esac
 for name in "$@"; do
-  [[ " ${NAMED_STEPS[*]} " == *" $name "* || $name == *.py && -f $name ]] ||
+  [[ " ${NAMED_STEPS[*]} " == *" $name "* || $name == scripts/* && -e $name ]] ||
     { echo "unknown step '$name'; scripts/nightly.sh --list names the steps" >&2; exit 2; }
 done
 echo "FIRST_SEED=$FIRST_SEED"

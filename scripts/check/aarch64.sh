@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Cross-compiles the broker for AArch64, runs tests under qemu-user, and checks that the broker uses the CRC
-# instruction. The last line gives the path of this test build, for scripts/chaos/power-cut.py.
+# instruction. The last line gives the path of this test build, for scripts/chaos/test_power_cut.py.
 #   scripts/check/aarch64.sh [FILTER]   the simulation tests to run (wire::)
 # Needs rustup, and the Debian packages gcc-aarch64-linux-gnu, libc6-dev-arm64-cross and qemu-user.
 set -euo pipefail

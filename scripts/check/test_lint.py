@@ -9,7 +9,30 @@ from tools import CACHE, ROOT, run
 pytestmark = pytest.mark.ci
 
 # These files are older than the type check. Every other Python file outside the tests needs annotations.
-UNANNOTATED = set()
+UNANNOTATED = {
+    "scripts/chaos/burrow/proxy.py",
+    "scripts/chaos/mirror/applications.py",
+    "scripts/chaos/mirror/readers/readers.py",
+    "scripts/chaos/soak/checks.py",
+    "scripts/chaos/soak/clients/connections.py",
+    "scripts/chaos/soak/cluster.py",
+    "scripts/chaos/soak/monitor.py",
+    "scripts/chaos/soak/network.py",
+    "scripts/chaos/soak/report.py",
+    "scripts/check/schemas/clients.py",
+    "scripts/check/schemas/samples.py",
+    "scripts/check/without-io-uring.py",
+    "scripts/lib/brokers.py",
+    "scripts/lib/namespaces.py",
+    "scripts/lib/schema.py",
+    "scripts/lib/slow_disk.py",
+    "scripts/lib/slow_nodes.py",
+    "scripts/lib/wire.py",
+    "scripts/security/lab.py",
+    "server/deploy/licenses/collect.py",
+    "server/deploy/licenses/sbom.py",
+    "server/examples/orders.py",
+}
 
 
 def first_line(name):

@@ -300,9 +300,3 @@ class Cluster:
             output = (result.stdout + result.stderr)[-2000:]
             raise Failure(f"`corelog {words}` exited with status {result.returncode}: {output}")
         return result.stdout
-
-    def print_logs(self, max_lines=30):
-        """Prints the end of each node's log."""
-        for broker in self.nodes.values():
-            lines = broker.log.read_text(errors="replace").splitlines()
-            print(f"--- {broker.log.name}", *lines[-max_lines:], sep="\n")

@@ -1,5 +1,5 @@
 # Step runner, sourced by ci.sh and nightly.sh. The step `some-name` is the function `step_some_name`. A step that
-# is the path of a Python file is the call `run_checks PATH`.
+# is a path below scripts is the call `run_checks PATH`.
 #
 # A step runs in a subshell under `set -e`. Every non-zero status is a failure. A failure does not stop later steps.
 # Do not call the run_* functions in a condition or an `&&` list: Bash ignores `set -e` there.
@@ -26,7 +26,7 @@ run_steps() {
     echo "=== $name"
     start=$SECONDS
     (
-      (set -e; if [[ $name == *.py ]]; then run_checks "$name"; else "step_${name//-/_}"; fi)
+      (set -e; if [[ $name == scripts/* ]]; then run_checks "$name"; else "step_${name//-/_}"; fi)
       status=$?
       print_children_cpu_seconds >"$(step_file "$name").cpu"
       exit "$status"

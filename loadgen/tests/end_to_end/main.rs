@@ -1,7 +1,7 @@
 //! Runs the loadgen binary against a broker that misbehaves, and with bad input.
 //!
 //! Times are compared only with lower bounds that an injected delay guarantees, so a slow machine cannot fail a test.
-//! scripts/check/loadgen.sh covers real brokers.
+//! scripts/check/test_loadgen.py covers real brokers.
 
 #![allow(clippy::disallowed_methods, clippy::unwrap_used, reason = "the tests use real processes, files and sockets")]
 

@@ -1,5 +1,5 @@
 //! Compares this crate with the results of Avro's Java library, which it reads as JSON lines from standard input.
-//! `scripts/check/avro-compatibility.sh` runs it.
+//! `scripts/check/avro` runs it.
 
 use std::collections::BTreeMap;
 use std::error::Error;

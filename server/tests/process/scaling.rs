@@ -1,4 +1,4 @@
-//! Tests the commands of server/docs/scaling.md. scripts/chaos/scaling.sh runs the whole procedures under load.
+//! Tests the commands of server/docs/scaling.md. scripts/chaos/test_scaling.py runs the procedures under load.
 
 use serde_json::{Value, json};
 use wire::protocol::ErrorCode;

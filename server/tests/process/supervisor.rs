@@ -1,4 +1,4 @@
-//! Tests the reload of certificates on SIGHUP, and the messages to systemd. `scripts/check/deploy.sh` tests the watchdog
+//! Tests the reload of certificates on SIGHUP, and the messages to systemd. `test_deploy.py` tests the watchdog
 //! with a hung core and a real systemd.
 
 use std::fs;

@@ -1,4 +1,4 @@
-//! Tests of the Avro format. `scripts/check/avro-compatibility.sh` also compares it with Avro's Java library.
+//! Tests of the Avro format. `scripts/check/avro` also compares it with Avro's Java library.
 
 mod compatibility;
 mod schemas;

@@ -8,7 +8,7 @@ mkdir -p "$VENV"
   python3 -m venv "$VENV" &&
     "$VENV/bin/pip" install --quiet --disable-pip-version-check --no-compile -r "$ROOT/scripts/requirements.txt" &&
     touch "$VENV/.complete"
-) 9<"$VENV" >&2 || exit 1
+) 9>"$VENV.lock" >&2 || exit 1
 # shellcheck disable=SC2034 # The sourcing script uses it.
 PYTHON=$VENV/bin/python
 export PATH=$VENV/bin:$PATH PYTHONPATH=$ROOT/scripts/lib:$ROOT/scripts PYTHONPYCACHEPREFIX=$VENV/bytecode

@@ -4,7 +4,8 @@
 
 use corelog_broker::security::listener::{ListenerConfig, Protocol};
 
-use super::{DEFAULT_HTTP, DEFAULT_LISTEN, HttpAddress, Serve, resolve};
+use super::validation::resolve;
+use super::{DEFAULT_HTTP, DEFAULT_LISTEN, HttpAddress, Serve};
 
 impl Serve {
     /// Returns true with both `--dev` and `--insecure`. `--insecure` alone may be meant for a single port.

@@ -5,6 +5,10 @@ mod kafka;
 use clap::Parser;
 use corelog_broker::security::listener::Protocol;
 
+use corelog_broker::security::listener::ListenerConfig;
+use engine::node::MaxDisk;
+
+use super::sizes::{parse_max_disk, parse_memory};
 use super::*;
 use crate::cli::Cli;
 

@@ -47,9 +47,9 @@ fn files(folder: &Path) -> std::io::Result<()> {
 /// Writes a seed for each kind of metadata record. The latest level has the kinds of all levels.
 #[cfg(feature = "files")]
 fn metadata_records(folder: &Path) -> std::io::Result<()> {
-    use engine_metadata::metadata::MetadataRecord;
-    use engine_metadata::metadata::brokers::Broker;
-    use engine_metadata::metadata::records::encode_all;
+    use engine_metadata::MetadataRecord;
+    use engine_metadata::brokers::Broker;
+    use engine_metadata::records::encode_all;
     use engine_runtime::link::field::Field;
     use engine_runtime::version::Version;
     use wire::protocol::Uuid;
@@ -73,8 +73,8 @@ fn metadata_records(folder: &Path) -> std::io::Result<()> {
 #[cfg(feature = "files")]
 fn objects(folder: &Path) -> std::io::Result<()> {
     use engine::node::remote_admin::fuzzing::{exercise, seeds};
-    use engine_metadata::metadata::MetadataRecord;
-    use engine_metadata::metadata::records::encode_all;
+    use engine_metadata::MetadataRecord;
+    use engine_metadata::records::encode_all;
 
     for (name, seed) in seeds() {
         save(folder, &name, &seed)?;

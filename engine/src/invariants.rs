@@ -9,7 +9,7 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine_metadata::metadata::MetadataImage;
+use engine_metadata::MetadataImage;
 use engine_runtime::io::Instant;
 use engine_runtime::memory::{Class, MemoryBudget};
 use engine_storage::shard::partition::probe::ReplicaProbe;

@@ -44,6 +44,10 @@ const LAYERS: &[&[&str]] = &[
     &["inspect", "invariants", "mirror"],
 ];
 
+/// The crates whose root is a layer, with that layer and with the crate's modules that are layers of their own.
+const LAYER_CRATES: [(&str, &[&str]); 3] =
+    [("metadata", &[]), ("coordinator", &["fetching", "sharing"]), ("replication", &["offsets"])];
+
 /// The folders of `engine/storage/src/log`, lowest first. A folder may import only from the folders before it.
 const LOG_FOLDERS: &[&str] = &["journal", "producers", "segment", "recovery", "partition", "maintenance"];
 
@@ -127,8 +131,15 @@ fn packages() -> Vec<String> {
     packages.into_iter().map(str::to_owned).collect()
 }
 
-fn engine_modules() -> impl Iterator<Item = (Vec<String>, String)> {
-    ENGINE_SOURCES.into_iter().flat_map(modules)
+/// Returns a path within a crate so that it begins with its layer. `origin` is the crate's name or source folder.
+fn with_layer(origin: &str, mut path: Vec<String>) -> Vec<String> {
+    let is_origin = |layer: &str| origin == format!("engine_{layer}") || origin == format!("engine/{layer}/src");
+    if let Some((layer, others)) = LAYER_CRATES.iter().find(|(layer, _)| is_origin(layer))
+        && !path.first().is_some_and(|first| others.contains(&first.as_str()))
+    {
+        path.insert(0, (*layer).to_owned());
+    }
+    path
 }
 
 /// Returns the code of each non-test module under `folder`, by module path.
@@ -160,14 +171,16 @@ fn referenced_paths(code: &str, here: &[String]) -> Vec<Vec<String>> {
     found
 }
 
-/// Returns the paths in `code` that begin with another crate of the engine, each without the name of that crate.
+/// Returns the paths in `code` that begin with another crate of the engine, each with its layer in place of that crate.
 fn paths_in_other_crates(code: &str) -> Vec<Vec<String>> {
     let mut found = Vec::new();
     for name in LOWER_CRATES {
         let prefix = format!("{name}::");
+        let mut paths = Vec::new();
         for (at, _) in code.match_indices(&prefix) {
-            collect(&code[at + prefix.len()..], Vec::new(), &mut found);
+            collect(&code[at + prefix.len()..], Vec::new(), &mut paths);
         }
+        found.extend(paths.into_iter().map(|path| with_layer(name, path)));
     }
     found
 }
@@ -208,18 +221,21 @@ fn collect(text: &str, mut path: Vec<String>, found: &mut Vec<Vec<String>>) {
 fn layers_point_one_way() {
     let rank = |module: &str| LAYERS.iter().position(|layer| layer.contains(&module));
     let mut wrong = Vec::new();
-    for (here, code) in engine_modules() {
-        let Some(own) = here.first().and_then(|top| rank(top)) else { continue };
-        for path in referenced_paths(&code, &here).into_iter().chain(paths_in_other_crates(&code)) {
-            let used = path.first().map(String::as_str).unwrap_or_default();
-            if used != here[0] && rank(used).is_some_and(|used| used >= own) {
-                wrong.push(format!("{} uses {}", here.join("::"), path.join("::")));
+    for source in ENGINE_SOURCES {
+        for (module, code) in modules(source) {
+            let within = referenced_paths(&code, &module).into_iter().map(|path| with_layer(source, path));
+            let here = with_layer(source, module);
+            let Some(top) = here.first() else { continue };
+            let own = rank(top).unwrap_or_else(|| panic!("the top-level module {top} must be listed in LAYERS"));
+            for path in within.chain(paths_in_other_crates(&code)) {
+                let used = path.first().map(String::as_str).unwrap_or_default();
+                if used != top && rank(used).is_some_and(|used| used >= own) {
+                    wrong.push(format!("{} uses {}", here.join("::"), path.join("::")));
+                }
             }
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    let all: BTreeSet<_> = engine_modules().filter_map(|(path, _)| path.first().cloned()).collect();
-    assert!(all.iter().all(|top| rank(top).is_some()), "every top-level module must be listed in LAYERS: {all:?}");
 }
 
 /// An import of another crate's module in `lib.rs` would let every file name that module as `crate::module`.
@@ -360,9 +376,12 @@ fn top_level_modules_have_no_cycles() {
     let mut wrong = Vec::new();
     for package in packages() {
         let mut top_level = Imports::new();
-        for (module, used) in imports(&format!("{package}/src")).into_iter().filter(|(module, _)| !module.is_empty()) {
-            let others = used.iter().filter(|used| used[0] != module[0]).map(|used| used[..1].to_vec());
-            top_level.entry(module[..1].to_vec()).or_default().extend(others);
+        let source = format!("{package}/src");
+        let top = |module: Vec<String>| with_layer(&source, module)[..1].to_vec();
+        for (module, used) in imports(&source).into_iter().filter(|(module, _)| !module.is_empty()) {
+            let own = top(module);
+            let others = Vec::from_iter(used.into_iter().map(top).filter(|used| *used != own));
+            top_level.entry(own).or_default().extend(others);
         }
         wrong.extend(cycles(&top_level).iter().map(|cycle| format!("{package}: {}", cycle.join(", "))));
     }

@@ -20,9 +20,9 @@ use engine::mirror::{NodeMirrors, SourceConfig, SourceConfigs};
 use engine::node::{
     BypassPolicy, ChosenClusterId, ClusterConfig, Core, JournalLocation, MaxDisk, NodeConfig, node_mailboxes,
 };
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
-use engine_metadata::metadata::configs::broker_configs::Settings;
+use engine_metadata::MetadataImage;
+use engine_metadata::brokers::{CLUSTER_LISTENER, Endpoint};
+use engine_metadata::configs::broker_configs::Settings;
 use engine_runtime::io::sim::store::SimStore;
 use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
 use engine_runtime::io::{Instant, Io};

@@ -8,8 +8,8 @@ use std::cell::Cell;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use engine_metadata::metadata::acls::{Operation, PatternType, Permission, ResourceType};
-use engine_metadata::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
+use engine_metadata::acls::{Operation, PatternType, Permission, ResourceType};
+use engine_metadata::configs::broker_configs::STANDARD_AUTHORIZER;
 use engine_runtime::io::{Class, Io};
 use testkit::TestRng;
 

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use clap::{Arg, Command, CommandFactory};
 use corelog_broker::apis::{self, Api};
-use engine_metadata::metadata::brokers::EndpointType;
-use engine_metadata::metadata::configs::{config_docs, reference};
+use engine_metadata::brokers::EndpointType;
+use engine_metadata::configs::{config_docs, reference};
 
 use crate::cli::Cli;
 
@@ -191,7 +191,7 @@ fn setting_row(config: &reference::ConfigReference) -> String {
         Some(value) if config.name == "replica.lag.time.max.ms" => {
             format!(
                 "`{}` in a cluster, otherwise `{value}`",
-                engine_replication::replication::ReplicationTimeouts::default().lag.as_millis()
+                engine_replication::ReplicationTimeouts::default().lag.as_millis()
             )
         }
         Some(value) => format!("`{value}`"),

@@ -34,7 +34,7 @@ use corelog_broker::security::node::Security;
 use corelog_broker::{logging, run};
 use engine::mirror::NodeMirrors;
 use engine::node::{Message, NodeConfig, node_mailboxes};
-use engine_metadata::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
+use engine_metadata::brokers::{CLUSTER_LISTENER, Endpoint};
 use engine_runtime::io::linux::{self, Hangups, IoBackend, IoOptions, StartError};
 use engine_runtime::io::mailbox::Mailbox;
 use engine_runtime::io::{Class, Io};

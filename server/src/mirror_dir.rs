@@ -17,7 +17,7 @@ use credentials::stores::read_file;
 use engine::mirror::{SourceConfig, SourceConfigs};
 use engine_client::sasl::Password;
 use engine_client::security::Security;
-use engine_metadata::metadata::mirrors::check_name;
+use engine_metadata::mirrors::check_name;
 
 const EXPOSED_LOGIN: &str = "the address is beyond loopback, and an eavesdropper could read the mirror's password or \
                              token, because SASL_PLAINTEXT has no encryption; use SASL_SSL or SCRAM, or accept the \

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, OnceLock};
 
 use corelog_broker::broker::BrokerConfig;
-use engine_metadata::metadata::brokers::{CLUSTER_LISTENER, Endpoint, EndpointType};
+use engine_metadata::brokers::{CLUSTER_LISTENER, Endpoint, EndpointType};
 use engine_runtime::io::linux;
 use serde::Serialize;
 

@@ -8,7 +8,7 @@
 #![no_main]
 
 use engine::mirror::partition::{Fetched, Local, Next, PartitionCopy, Plan};
-use engine_metadata::metadata::mirrors::Position;
+use engine_metadata::mirrors::Position;
 use engine_storage::shard::MirroredLog;
 use libfuzzer_sys::fuzz_target;
 use wire::record::control::parse_marker;

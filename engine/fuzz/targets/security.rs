@@ -10,7 +10,7 @@ use corelog_broker::security::sasl::{Exchange, Sasl, SaslContext, SaslStep};
 use corelog_broker::security::scope::Scope;
 use corelog_broker::security::stores::{Store, Stores};
 use corelog_broker::security::tls::CertificateInfo;
-use engine_metadata::metadata::image::MetadataImage;
+use engine_metadata::image::MetadataImage;
 use libfuzzer_sys::fuzz_target;
 
 static SASL: LazyLock<Sasl> = LazyLock::new(|| {

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use engine_control::quorum::storage::metadata_log::MetadataLog;
-use engine_metadata::metadata::MetadataRecord;
+use engine_metadata::MetadataRecord;
 use engine_runtime::io::buffer::{BLOCK, round_up};
 use engine_runtime::io::{File, Io, OpenMode};
 use engine_storage::log::journal::commit_group::{CommitGroup, EntryKind, FILE_GROUPS_START, FileHeader};

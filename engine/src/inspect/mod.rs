@@ -15,7 +15,7 @@ use std::path::PathBuf;
 
 use engine_control::quorum::METADATA_DIRECTORY;
 use engine_control::quorum::storage::metadata_log::MetadataLog;
-use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use engine_metadata::{MetadataImage, MetadataRecord};
 use engine_runtime::io::Io;
 use engine_storage::log::PartitionId;
 use engine_storage::log::recovery;

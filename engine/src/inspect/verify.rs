@@ -5,7 +5,7 @@ use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use engine_metadata::metadata::MetadataImage;
+use engine_metadata::MetadataImage;
 use engine_runtime::io::fault::DiskFault;
 use engine_runtime::io::{Io, OpenMode};
 use engine_runtime::limits::DISK_READ_BYTES;

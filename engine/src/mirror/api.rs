@@ -4,7 +4,7 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use engine_metadata::metadata::mirrors::{MirrorSettings, Stop, StopReason, WriteDenial};
+pub use engine_metadata::mirrors::{MirrorSettings, Stop, StopReason, WriteDenial};
 
 /// The most partitions in one [`TopicPage`].
 pub const MAX_PAGE_PARTITIONS: usize = 2_000;

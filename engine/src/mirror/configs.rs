@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use anyhow::{Context, Result};
 use engine_client::error::check_with_message;
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::configs::topic_configs::{self, READ_ONLY};
-use engine_metadata::metadata::configs::{effective, list};
-use engine_metadata::metadata::mirrors::is_copied_config;
+use engine_metadata::MetadataImage;
+use engine_metadata::configs::topic_configs::{self, READ_ONLY};
+use engine_metadata::configs::{effective, list};
+use engine_metadata::mirrors::is_copied_config;
 use wire::protocol::messages::describe_configs::{
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResult,
 };

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use engine_client::error::check;
-use engine_metadata::metadata::mirrors::{Mirror, MirrorSettings, PartitionUpdate, Position, Stop, StopReason};
+use engine_metadata::mirrors::{Mirror, MirrorSettings, PartitionUpdate, Position, Stop, StopReason};
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Class, Instant, YieldBudget};
 use engine_runtime::memory::Loan;

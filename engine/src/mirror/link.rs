@@ -16,7 +16,7 @@ use anyhow::{Context, Result, ensure};
 use engine_client::error::check;
 use engine_client::metadata::{EARLIEST, LATEST};
 use engine_client::quota::QuotaLimit;
-use engine_metadata::metadata::mirrors::{Position, Stop};
+use engine_metadata::mirrors::{Position, Stop};
 use engine_runtime::io::{BYTES_PER_COST, Class, Instant, Io, SharedRateLimiter, YieldBudget};
 use engine_storage::shard::reports::mirrors::Leadership;
 use engine_storage::shard::{BatchSummary, MirroredLog, Refusal, Shard};

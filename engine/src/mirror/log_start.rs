@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use engine_metadata::metadata::{MetadataImage, features};
+use engine_metadata::{MetadataImage, features};
 use engine_runtime::io::Instant;
 use engine_runtime::version::Version;
 use engine_storage::shard::MirroredLog;

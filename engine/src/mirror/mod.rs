@@ -40,9 +40,9 @@ use std::time::Duration;
 use api::{MirrorStatus, TopicStatus};
 use copier::{Assignment, Copier};
 use engine_client::security::Security;
-use engine_metadata::metadata::image::Topic;
-use engine_metadata::metadata::mirrors::StopReason;
-use engine_metadata::metadata::{MetadataImage, is_internal};
+use engine_metadata::image::Topic;
+use engine_metadata::mirrors::StopReason;
+use engine_metadata::{MetadataImage, is_internal};
 use engine_runtime::io::{Class, Io, SharedRateLimiter, YieldBudget};
 use engine_storage::log::PartitionId;
 use engine_storage::shard::reports::mirrors::Leadership;
@@ -243,7 +243,7 @@ async fn undamaged_mirrors(
 /// Owns the tasks of one shard.
 struct Supervisor {
     mirroring: Rc<Mirroring>,
-    /// By [`engine_metadata::metadata::mirrors::Mirror::id`].
+    /// By [`engine_metadata::mirrors::Mirror::id`].
     copiers: BTreeMap<Uuid, Rc<Copier>>,
     /// The flag that ends each task of rounds. Only core 0 has any.
     runners: BTreeMap<Uuid, Weak<Cell<bool>>>,

@@ -9,7 +9,7 @@
 
 use std::ops::Range;
 
-use engine_metadata::metadata::mirrors::{Position, Stop, StopReason};
+use engine_metadata::mirrors::{Position, Stop, StopReason};
 use engine_runtime::limits::MAX_LOG_END_OFFSET;
 use engine_storage::shard::{BatchSummary, MirroredLog};
 use wire::record::control::{is_reset_marker, parse_marker};

@@ -1,7 +1,7 @@
 //! The compiled forms of a mirror's `--topics`, `--exclude-topics` and `--groups`.
 
-use engine_coordinator::coordinator::pattern::Pattern;
-use engine_metadata::metadata::mirrors::MirrorSettings;
+use engine_coordinator::pattern::Pattern;
+use engine_metadata::mirrors::MirrorSettings;
 use engine_runtime::memory::Loan;
 
 use super::Mirroring;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine_metadata::metadata::MetadataImage;
+use engine_metadata::MetadataImage;
 use engine_runtime::io::{Instant, YieldBudget};
 use engine_storage::log::PartitionId;
 use engine_storage::shard::message::{MirrorProgress, Reply, Request};

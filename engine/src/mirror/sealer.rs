@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::mirrors::{Cut, PartitionUpdate};
+use engine_metadata::mirrors::{Cut, PartitionUpdate};
 use engine_runtime::io::YieldBudget;
 use engine_runtime::io::local::Notify;
 use engine_storage::log::PartitionId;

@@ -418,7 +418,7 @@ impl SourceConnection {
             }
             for topic in response.topics.iter().filter(|topic| !topic.is_internal) {
                 let name = topic.name.as_deref().unwrap_or_default();
-                let is_internal = engine_metadata::metadata::is_internal(name) || name == REMOTE_LOG_METADATA;
+                let is_internal = engine_metadata::is_internal(name) || name == REMOTE_LOG_METADATA;
                 if check_name(name).is_ok() && !is_internal && selects(name) {
                     let bytes = METADATA_ENTRY_BYTES + name.len() + topic.partitions.len() * size_of::<(Leader, i32)>();
                     mirroring.memory.grow(&mut metadata.charge, bytes, "topics")?;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine_control::controller::{ControllerReply, ControllerRequest};
-use engine_metadata::metadata::mirrors::PartitionUpdate;
+use engine_metadata::mirrors::PartitionUpdate;
 use engine_runtime::io::local::Notify;
 use engine_storage::log::PartitionId;
 use engine_storage::shard::reports::mirrors::Leadership;

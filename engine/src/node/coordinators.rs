@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 use engine_control::controller::placement::internal_replication_factor;
 use engine_control::controller::{ControllerReply, ControllerRequest, NewTopic};
-use engine_coordinator::coordinator::{self, CoordinatorKind, partition_of};
-use engine_metadata::metadata::image::{MetadataImage, Topic};
+use engine_coordinator::{CoordinatorKind, partition_of};
+use engine_metadata::image::{MetadataImage, Topic};
 use engine_runtime::io::local::Receiver;
 use engine_storage::shard::Shard;
 use engine_storage::shard::message::{PartitionId, Reply, Request};
@@ -150,7 +150,7 @@ impl PendingReply {
     ///
     /// # Errors
     /// If the node shuts down first.
-    pub async fn wait(self) -> Result<coordinator::Reply, Stopping> {
+    pub async fn wait(self) -> Result<engine_coordinator::Reply, Stopping> {
         match self.0.await {
             Some(Reply::Coordinate(reply)) => Ok(reply),
             _ => Err(Stopping),
@@ -160,13 +160,13 @@ impl PendingReply {
 
 /// Sends a request to the local coordinator that owns the internal topic partition `id`. The request is sent
 /// immediately, not when the reply is awaited.
-pub fn send_to_partition(core: &Core, id: PartitionId, request: coordinator::Request) -> PendingReply {
+pub fn send_to_partition(core: &Core, id: PartitionId, request: engine_coordinator::Request) -> PendingReply {
     PendingReply(core.request(core.shard_of(id), Request::Coordinate(id, request)))
 }
 
 /// Like [`send_to_partition`], for a request whose reply waits for other clients. Returns when the coordinator has
 /// handled and freed the request. Until then, the caller must keep the request's memory reserved.
-pub async fn submit(core: &Core, id: PartitionId, request: coordinator::Request) -> PendingReply {
+pub async fn submit(core: &Core, id: PartitionId, request: engine_coordinator::Request) -> PendingReply {
     let submit = async move |shard: &Shard, reply| shard.coordinators.submit(id, request, reply).await;
     PendingReply(core.submit(core.shard_of(id), submit).await)
 }
@@ -180,8 +180,8 @@ pub async fn call(
     core: &Core,
     kind: CoordinatorKind,
     key: &str,
-    request: coordinator::Request,
-) -> Result<coordinator::Reply, Stopping> {
+    request: engine_coordinator::Request,
+) -> Result<engine_coordinator::Reply, Stopping> {
     match partition(core, kind, key) {
         Ok(id) => send_to_partition(core, id, request).wait().await,
         Err(error) => Ok(error.into()),
@@ -194,8 +194,8 @@ pub fn call_any_broker(
     core: &Core,
     kind: CoordinatorKind,
     key: &str,
-    request: coordinator::Request,
-) -> impl Future<Output = coordinator::Reply> + use<> {
+    request: engine_coordinator::Request,
+) -> impl Future<Output = engine_coordinator::Reply> + use<> {
     let receiver =
         partition_for_key(&core.image(), kind, key).map(|id| core.send_to_leader(id, Request::Coordinate(id, request)));
     async move {

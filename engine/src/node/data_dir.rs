@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use engine_control::quorum::METADATA_DIRECTORY;
 use engine_control::quorum::storage::metadata_log::MetadataLog;
-use engine_metadata::metadata::MetadataImage;
+use engine_metadata::MetadataImage;
 use engine_runtime::io::{Io, OpenMode};
 use engine_runtime::limits::CHECKPOINT_RESERVE_BYTES;
 use engine_runtime::memory;

@@ -10,13 +10,13 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use engine_metadata::metadata::brokers::{Broker, FenceReason};
-use engine_metadata::metadata::features::{self, CORELOG_VERSION};
-use engine_metadata::metadata::image::Topic;
-use engine_metadata::metadata::operations::{Goal, Operation, OperationState, Progress};
-use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
-use engine_metadata::metadata::slow_nodes::{SlowNode, Treatment};
-use engine_metadata::metadata::{MetadataDelta, MetadataImage};
+use engine_metadata::brokers::{Broker, FenceReason};
+use engine_metadata::features::{self, CORELOG_VERSION};
+use engine_metadata::image::Topic;
+use engine_metadata::operations::{Goal, Operation, OperationState, Progress};
+use engine_metadata::partitions::{NO_LEADER, PartitionState};
+use engine_metadata::slow_nodes::{SlowNode, Treatment};
+use engine_metadata::{MetadataDelta, MetadataImage};
 use engine_runtime::io::{Io, YieldBudget};
 use engine_runtime::stats::events::ClusterEvent;
 

@@ -11,10 +11,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine_coordinator::coordinator;
-use engine_coordinator::coordinator::group::GroupRequest;
-use engine_coordinator::coordinator::group::baselines::{Baseline, BaselineOffsets};
-use engine_coordinator::coordinator::group::positions::{GroupPositions, Position};
+use engine_coordinator::group::GroupRequest;
+use engine_coordinator::group::baselines::{Baseline, BaselineOffsets};
+use engine_coordinator::group::positions::{GroupPositions, Position};
 use engine_runtime::io::{Instant, YieldBudget};
 use engine_runtime::memory::Loan;
 use engine_runtime::stats::groups::{GroupSample, LagChange, TopicLag};
@@ -184,7 +183,7 @@ impl LagMonitor {
         }
         if !baselines.is_empty() {
             // Append times lose precision as they age, so the offsets are stored now. The next round repairs a failure.
-            let request = coordinator::Request::Group(GroupRequest::SetBaselines(baselines));
+            let request = engine_coordinator::Request::Group(GroupRequest::SetBaselines(baselines));
             drop(coordinators::send_to_partition(&self.core, at, request));
         }
     }

@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use engine_control::controller::sessions::SessionTiming;
 use engine_control::quorum::member::Member;
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
-use engine_metadata::metadata::slow_nodes::SlowNode;
+use engine_metadata::MetadataImage;
+use engine_metadata::partitions::{NO_LEADER, PartitionState};
+use engine_metadata::slow_nodes::SlowNode;
 use engine_runtime::io::YieldBudget;
 use engine_runtime::stats::ReplicationStats;
 

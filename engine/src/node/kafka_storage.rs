@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
-use engine_metadata::metadata::MetadataRecord;
-use engine_metadata::metadata::brokers::address;
-use engine_metadata::metadata::scram::{ScramCredential, ScramMechanism};
+use engine_metadata::MetadataRecord;
+use engine_metadata::brokers::address;
+use engine_metadata::scram::{ScramCredential, ScramMechanism};
 use engine_runtime::io::Io;
 use wire::protocol::data::{UserScramCredentialRecord, VotersRecord};
 use wire::protocol::{Decoder, Message, Uuid};

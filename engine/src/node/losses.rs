@@ -9,7 +9,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use engine_control::quorum::METADATA_DIRECTORY;
-use engine_metadata::metadata::MetadataImage;
+use engine_metadata::MetadataImage;
 use engine_runtime::io::Io;
 use engine_storage::log::PartitionId;
 use engine_storage::log::recovery::{Recovered, RecoveredLog};

@@ -9,7 +9,7 @@ use std::time::Duration;
 use engine_control::controller::sessions::SessionTiming;
 use engine_control::quorum::METADATA_DIRECTORY;
 use engine_control::quorum::member::{Member, MemberConfig, MemberError};
-use engine_metadata::metadata::{MetadataImage, NewImage, features};
+use engine_metadata::{MetadataImage, NewImage, features};
 use engine_runtime::io::{Class, YieldBudget};
 use engine_runtime::limits::max_unauthenticated_peers;
 use engine_runtime::link::frame::Sender;

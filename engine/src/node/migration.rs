@@ -7,8 +7,8 @@ use std::time::Duration;
 use engine_control::controller::node_info::NodeAnnouncement;
 use engine_control::controller::{ControllerRequest, migration};
 use engine_control::quorum::member::Member;
-use engine_metadata::metadata::brokers::NodeInfo;
-use engine_metadata::metadata::{MetadataImage, features};
+use engine_metadata::brokers::NodeInfo;
+use engine_metadata::{MetadataImage, features};
 use engine_runtime::io::WarningThrottle;
 use futures_lite::future::or;
 

@@ -63,9 +63,9 @@ use std::time::Duration;
 
 use engine_control::controller::MetadataLimits;
 use engine_control::quorum::member::MemberError;
-use engine_metadata::metadata::MetadataRecord;
-use engine_metadata::metadata::Settings;
-use engine_metadata::metadata::cordon::{self, LogDir};
+use engine_metadata::MetadataRecord;
+use engine_metadata::Settings;
+use engine_metadata::cordon::{self, LogDir};
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::mailbox::{Mailbox, mailboxes};
 use engine_runtime::io::store::ObjectStore;

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use engine_coordinator::fetching::FetchSessions;
-use engine_metadata::metadata::MetadataImage;
+use engine_metadata::MetadataImage;
 use engine_runtime::io::Class;
 use engine_runtime::io::buffer::{BLOCK, set_pool_limit, trim_pool};
 use engine_runtime::limits::{FETCH_SESSION_EVICTION, POOL_SHARE, POOL_TRIM_INTERVAL};

@@ -6,7 +6,7 @@ use engine_control::controller::elections::Reassignment;
 use engine_control::controller::operations::api::{OperationsRequest, to_json};
 use engine_control::controller::operations::load::LoadReport;
 use engine_control::controller::{ControllerReply, ControllerRequest};
-use engine_metadata::metadata::operations::can_revert;
+use engine_metadata::operations::can_revert;
 use engine_runtime::io::{Class, YieldBudget};
 use engine_storage::shard::message::{DiskReply, DiskRequest, ReplicaSpace, Reply, Request};
 use wire::protocol::{ApiError, ErrorCode};

@@ -11,8 +11,8 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-use engine_metadata::metadata::configs::effective::TopicConfigResolver;
-use engine_metadata::metadata::configs::topic_configs::TopicConfig;
+use engine_metadata::configs::effective::TopicConfigResolver;
+use engine_metadata::configs::topic_configs::TopicConfig;
 use engine_runtime::io::fault::{DiskFault, Exhausted};
 use engine_runtime::io::{Class, Io, OpenMode};
 use engine_runtime::limits::{

@@ -12,10 +12,10 @@ use std::rc::Rc;
 
 use engine_control::controller::remote::{RemoteChange, RemoteRestore};
 use engine_control::controller::{ControllerReply, ControllerRequest};
-use engine_metadata::metadata::acls::{Operation, ResourceType};
-use engine_metadata::metadata::configs::topic_configs::is_tiered;
-use engine_metadata::metadata::image::LocalImage;
-use engine_metadata::metadata::remote::RemotePointer;
+use engine_metadata::acls::{Operation, ResourceType};
+use engine_metadata::configs::topic_configs::is_tiered;
+use engine_metadata::image::LocalImage;
+use engine_metadata::remote::RemotePointer;
 use engine_runtime::io::Class;
 use engine_runtime::io::store::StoreError;
 use engine_storage::log::PartitionId;

@@ -8,12 +8,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use engine_control::controller::placement::internal_replication_factor;
 use engine_control::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest, NewTopic};
-use engine_coordinator::coordinator::CoordinatorKind;
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::configs::topic_configs::{self, REGISTRY_OWNER, RegistryOwner, TopicConfig};
-use engine_metadata::metadata::image::Topic;
-use engine_metadata::metadata::mirrors::Phase;
-use engine_metadata::metadata::partitions::NO_EPOCH;
+use engine_coordinator::CoordinatorKind;
+use engine_metadata::MetadataImage;
+use engine_metadata::configs::topic_configs::{self, REGISTRY_OWNER, RegistryOwner, TopicConfig};
+use engine_metadata::image::Topic;
+use engine_metadata::mirrors::Phase;
+use engine_metadata::partitions::NO_EPOCH;
 use engine_runtime::io::Class;
 use engine_runtime::io::store::StoreErrorKind;
 use engine_storage::remote::client::StoreClient;
@@ -26,7 +26,7 @@ use wire::record::{BatchBuilder, Scratch, batches};
 use super::Core;
 
 /// The topic that stores the schemas.
-pub const TOPIC: &str = engine_metadata::metadata::SCHEMAS_TOPIC;
+pub const TOPIC: &str = engine_metadata::SCHEMAS_TOPIC;
 /// The size after which a read returns no further batch.
 pub const PAGE_BYTES: usize = 256 << 10;
 /// The largest batch that is appended, and the most that a batch may decompress to.

@@ -4,24 +4,24 @@
 //! creates the state, and the group coordinator records the result. After a crash at any step, the next heartbeat
 //! resumes the process.
 //!
-//! The start offset follows from the group's [baseline](engine_coordinator::coordinator::group::baselines), so a
+//! The start offset follows from the group's [baseline](engine_coordinator::group::baselines), so a
 //! repetition chooses the same one. Only `earliest` and `by_duration` are left to the partition leader, which stores
 //! its choice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use engine_coordinator::coordinator::group::assignor::Assignment;
-use engine_coordinator::coordinator::group::baselines::Baseline;
-use engine_coordinator::coordinator::group::share::offsets::{Initialization, StateDeletion};
-use engine_coordinator::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
-use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
-use engine_coordinator::coordinator::share_state::{
+use engine_coordinator::group::assignor::Assignment;
+use engine_coordinator::group::baselines::Baseline;
+use engine_coordinator::group::share::offsets::{Initialization, StateDeletion};
+use engine_coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
+use engine_coordinator::group::{GroupReply, GroupRequest};
+use engine_coordinator::share_state::{
     ShareAction, SharePartitionKey, ShareReply, ShareRequest, ShareStateError, ShareSummary,
 };
-use engine_coordinator::coordinator::{self, CoordinatorKind, Reply};
-use engine_metadata::metadata::configs::resource_configs::ShareOffsetReset;
-use engine_metadata::metadata::features::{self, SHARE_VERSION};
+use engine_coordinator::{CoordinatorKind, Reply};
+use engine_metadata::configs::resource_configs::ShareOffsetReset;
+use engine_metadata::features::{self, SHARE_VERSION};
 use engine_runtime::io::{BYTES_PER_COST, YieldBudget};
 use engine_runtime::limits::{MAX_CONCURRENT_SHARE_STATES, SHARE_COORDINATOR_RETRY, SHARE_COORDINATOR_TIMEOUT};
 use engine_storage::shard::message::{self, ListOffset, PartitionId, Request, SharePartitionIds};
@@ -47,7 +47,7 @@ pub async fn call(
             core,
             CoordinatorKind::Group,
             group,
-            coordinator::Request::Group(GroupRequest::Share(request)),
+            engine_coordinator::Request::Group(GroupRequest::Share(request)),
         )
         .await?
         {
@@ -257,7 +257,12 @@ pub async fn call_share_coordinators(
             if !forward_and_retry {
                 coordinators::partition(core, CoordinatorKind::Share, &key)?;
             }
-            Ok(coordinators::call_any_broker(core, CoordinatorKind::Share, &key, coordinator::Request::Share(request)))
+            Ok(coordinators::call_any_broker(
+                core,
+                CoordinatorKind::Share,
+                &key,
+                engine_coordinator::Request::Share(request),
+            ))
         };
         let indexes: Vec<usize> = (0..keys.len()).filter(|index| responses[*index].is_none()).collect();
         let may_retry = forward_and_retry && core.io().now() < until;

@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use engine_control::controller::{ControllerReply, ControllerRequest};
 use engine_control::quorum::member::Member;
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::brokers::FenceReason;
-use engine_metadata::metadata::degraded::{BrokerCondition, MIN_COPIES};
-use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::MetadataImage;
+use engine_metadata::brokers::FenceReason;
+use engine_metadata::degraded::{BrokerCondition, MIN_COPIES};
+use engine_metadata::partitions::PartitionState;
 use engine_runtime::io::{Class, Instant};
 use engine_storage::shard::message::StopStep;
 use engine_storage::shard::replicas::STOP_NOTICE_TIMEOUT;

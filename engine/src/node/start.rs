@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine_control::quorum::member::Member;
-use engine_metadata::metadata::{MetadataImage, features};
+use engine_metadata::{MetadataImage, features};
 use engine_runtime::io::{Class, File};
 use engine_runtime::link::frame::Sender;
 use engine_runtime::memory::{Allowance, CachePool};

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 
-use engine_metadata::metadata::image::MetadataImage;
+use engine_metadata::image::MetadataImage;
 use engine_runtime::io::buffer::Buffer;
 use engine_runtime::io::fault::retry_on_exhaustion;
 use engine_runtime::io::{Io, OpenMode};
@@ -612,8 +612,8 @@ pub(super) fn looks_like_partition(name: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use engine_metadata::metadata::MetadataRecord;
-    use engine_metadata::metadata::partitions::PartitionState;
+    use engine_metadata::MetadataRecord;
+    use engine_metadata::partitions::PartitionState;
     use engine_storage::log::recovery::log_checkpoint::LogCheckpoint;
 
     use super::*;

@@ -16,7 +16,7 @@ use std::time::Duration;
 use engine_control::controller::voters::AUTO_REPLACE_DISK;
 use engine_control::controller::{ControllerReply, ControllerRequest};
 use engine_control::quorum::member::Member;
-use engine_metadata::metadata::brokers::Voter;
+use engine_metadata::brokers::Voter;
 use engine_runtime::io::WarningThrottle;
 use wire::protocol::Uuid;
 

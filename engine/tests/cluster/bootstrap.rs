@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use engine_control::quorum::bootstrap::{BootstrapRecord, BootstrapWait, Bootstrapper, Hello, Identity};
-use engine_metadata::metadata::random_id;
+use engine_metadata::random_id;
 use engine_runtime::link::frame::Sender;
 
 use crate::cluster::{failing_seeds, frame_round_trip};

@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use engine_replication::replication::message::Message;
+use engine_replication::message::Message;
 use engine_runtime::io::sim::{Faults, World};
 use engine_runtime::io::{Class, Io, Stream};
 use engine_runtime::link::connection::{LINK_TIMEOUT, Outbox};

@@ -12,7 +12,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::node::{BypassPolicy, NodeConfig};
-use engine_metadata::metadata::Settings;
+use engine_metadata::Settings;
 use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
 use engine_storage::shard::message::{ProducePart, Read, Verification, VerificationGuard};
 use wire::protocol::ErrorCode;

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use engine::inspect;
 use engine::node::NodeConfig;
-use engine_metadata::metadata::Settings;
+use engine_metadata::Settings;
 use engine_runtime::io::Io;
 use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
 use engine_runtime::stats::HousekeepingStats;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use engine::node::NodeConfig;
 use engine_control::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest, NewTopic};
-use engine_metadata::metadata::Settings;
-use engine_metadata::metadata::cordon::CORDONED_LOG_DIRS;
+use engine_metadata::Settings;
+use engine_metadata::cordon::CORDONED_LOG_DIRS;
 use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
 use engine_storage::shard::message::{PartitionId, Read};
 use wire::protocol::ErrorCode;

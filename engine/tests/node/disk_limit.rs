@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use engine::node::{MaxDisk, NodeConfig};
 use engine_control::controller::{ControllerRequest, NewTopic, TopicName};
-use engine_metadata::metadata::Settings;
+use engine_metadata::Settings;
 use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
 use engine_runtime::limits::CHECKPOINT_RESERVE_BYTES;
 use engine_storage::shard::message::PartitionId;

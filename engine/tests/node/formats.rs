@@ -13,8 +13,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use engine::node::{JournalLocation, NodeConfig};
-use engine_metadata::metadata::acls::{Operation, PatternType, Permission, ResourceType};
-use engine_metadata::metadata::features::FEATURES;
+use engine_metadata::acls::{Operation, PatternType, Permission, ResourceType};
+use engine_metadata::features::FEATURES;
 use engine_runtime::io::sim::{Faults, World};
 use engine_runtime::link::golden::{self, Samples};
 use engine_runtime::version::Version;

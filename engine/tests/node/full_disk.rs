@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use engine::node::coordinators::{call, ensure_topic};
 use engine::node::{BypassPolicy, NodeConfig};
-use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
-use engine_coordinator::coordinator::{self, CoordinatorKind};
-use engine_metadata::metadata::Settings;
+use engine_coordinator::CoordinatorKind;
+use engine_coordinator::group::{GroupReply, GroupRequest};
+use engine_metadata::Settings;
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::sim::{CrashKind, Faults, World};
 use engine_storage::shard::message::{PartitionId, ProducePart};
@@ -232,14 +232,14 @@ impl Broker {
             }],
             ..Default::default()
         };
-        let request = coordinator::Request::Group(GroupRequest::Commit { request, version: 9 });
+        let request = engine_coordinator::Request::Group(GroupRequest::Commit { request, version: 9 });
         let group = group.to_owned();
         let reply = self.block_on(|core| async move { call(&core, CoordinatorKind::Group, &group, request).await });
         match reply.expect("a running node replies") {
-            coordinator::Reply::Group(GroupReply::Commit(response)) => {
+            engine_coordinator::Reply::Group(GroupReply::Commit(response)) => {
                 ErrorCode::from_code(response.topics[0].partitions[0].error_code).expect("a known error")
             }
-            coordinator::Reply::Rejected(error) => error,
+            engine_coordinator::Reply::Rejected(error) => error,
             other => panic!("unexpected reply: {other:?}"),
         }
     }

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::node::NodeConfig;
-use engine_metadata::metadata::Settings;
+use engine_metadata::Settings;
 use engine_runtime::io::sim::{Faults, World};
 use wire::protocol::ErrorCode;
 use wire::record::BatchBuilder;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::node::{BypassPolicy, NodeConfig};
-use engine_metadata::metadata::Settings;
+use engine_metadata::Settings;
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::sim::{Faults, World};
 use engine_storage::shard::message::{Produce, ProducePart, Read, ReadPart};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::node::NodeConfig;
-use engine_metadata::metadata::Settings;
+use engine_metadata::Settings;
 use engine_runtime::io::sim::store::SimStore;
 use engine_runtime::io::sim::{Faults, World};
 use wire::protocol::ErrorCode;

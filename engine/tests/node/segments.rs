@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use engine::inspect;
 use engine::node::NodeConfig;
-use engine_metadata::metadata::Settings;
+use engine_metadata::Settings;
 use engine_runtime::io::Class;
 use engine_runtime::io::sim::{CrashKind, FaultClass, Faults, NodeId, World};
 use engine_storage::shard::message::{ProducePart, Read, Verification};

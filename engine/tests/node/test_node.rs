@@ -7,7 +7,7 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use engine::node::{BypassPolicy, Core, JournalLocation, NodeConfig, node_mailboxes, start};
-use engine_metadata::metadata::Settings;
+use engine_metadata::Settings;
 use engine_runtime::io::sim::{NodeId, World};
 use engine_runtime::limits::DELETION_STEP_BYTES;
 

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use engine::node::{Core, NodeConfig};
 use engine_control::controller::{ControllerRequest, NewTopic};
-use engine_coordinator::coordinator::transaction::{TransactionReply, TransactionRequest};
-use engine_coordinator::coordinator::{self, Producer, TRANSACTION_TOPIC, partition_of};
+use engine_coordinator::transaction::{TransactionReply, TransactionRequest};
+use engine_coordinator::{Producer, TRANSACTION_TOPIC, partition_of};
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
 use engine_runtime::io::{Class, Io};
@@ -62,10 +62,10 @@ impl Client {
     async fn coordinate(&self, request: TransactionRequest) -> Result<TransactionReply, ErrorCode> {
         let topic_id = self.core.image().topic(TRANSACTION_TOPIC).ok_or(ErrorCode::NotCoordinator)?.id;
         let id = PartitionId { topic_id, partition: partition_of(&self.name, COORDINATORS as usize) };
-        let request = Request::Coordinate(id, coordinator::Request::Transaction(request));
+        let request = Request::Coordinate(id, engine_coordinator::Request::Transaction(request));
         match self.core.request(self.core.shard_of(id), request).await {
-            Some(Reply::Coordinate(coordinator::Reply::Transaction(reply))) => Ok(reply),
-            Some(Reply::Coordinate(coordinator::Reply::Rejected(error))) => Err(error),
+            Some(Reply::Coordinate(engine_coordinator::Reply::Transaction(reply))) => Ok(reply),
+            Some(Reply::Coordinate(engine_coordinator::Reply::Rejected(error))) => Err(error),
             other => panic!("unexpected reply: {other:?}"),
         }
     }

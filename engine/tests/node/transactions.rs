@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::node::{BypassPolicy, NodeConfig};
-use engine_metadata::metadata::Settings;
+use engine_metadata::Settings;
 use engine_runtime::io::Io;
 use engine_runtime::io::local::poll_now;
 use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};

@@ -5,7 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::node::{MaxDisk, NodeConfig};
-use engine_metadata::metadata::Settings;
+use engine_metadata::Settings;
 use engine_runtime::io::OpenMode;
 use engine_runtime::io::sim::{CrashKind, Faults, World};
 use engine_storage::shard::message::Read;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::node::{Core, NodeConfig};
-use engine_metadata::metadata::Settings;
+use engine_metadata::Settings;
 use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
 use engine_storage::shard::message::{
     EndTransactionMarker, MarkerPart, PartitionId, ProducePart, Read, ReadFrom, ReadPart, Reply, Request, Verification,

@@ -2,7 +2,7 @@
 //!
 //! No property has a default, so a row that omits one does not compile.
 
-use engine_metadata::metadata::brokers::EndpointType;
+use engine_metadata::brokers::EndpointType;
 use wire::protocol::ApiKey;
 
 /// How a request runs, relative to the later requests of its connection.

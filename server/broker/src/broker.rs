@@ -15,12 +15,11 @@ use std::time::Duration;
 use engine::node::remote_admin::RemoteAdmin;
 use engine::node::{Core, NodeConfig};
 use engine_coordinator::sharing::session::ShareSessions;
-use engine_metadata::metadata;
-use engine_metadata::metadata::brokers::Endpoint;
-use engine_metadata::metadata::configs::broker_configs::{BrokerValues, Settings};
-use engine_metadata::metadata::image::LocalImage;
-use engine_metadata::metadata::image::MetadataImage;
-use engine_metadata::metadata::slots::Role;
+use engine_metadata::brokers::Endpoint;
+use engine_metadata::configs::broker_configs::{BrokerValues, Settings};
+use engine_metadata::image::LocalImage;
+use engine_metadata::image::MetadataImage;
+use engine_metadata::slots::Role;
 use engine_runtime::io::Io;
 use engine_runtime::io::local::Notify;
 use engine_runtime::limits::{
@@ -369,7 +368,7 @@ impl Broker {
     pub fn reachable<'i>(
         image: &'i MetadataImage,
         listener: &str,
-    ) -> impl Iterator<Item = (&'i metadata::brokers::Broker, &'i Endpoint)> {
+    ) -> impl Iterator<Item = (&'i engine_metadata::brokers::Broker, &'i Endpoint)> {
         image
             .brokers
             .values()

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine_coordinator::fetching::FetchPartitions;
-use engine_metadata::metadata::acls::Subject;
-use engine_metadata::metadata::brokers::EndpointType;
+use engine_metadata::acls::Subject;
+use engine_metadata::brokers::EndpointType;
 use engine_runtime::io::Instant;
 use engine_runtime::io::local::Notify;
 use engine_runtime::memory::Loan;

@@ -15,9 +15,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use engine::node::{Accepted, Origin};
-use engine_metadata::metadata::brokers::EndpointType;
-use engine_metadata::metadata::configs::broker_configs::BrokerValues;
-use engine_metadata::metadata::quotas;
+use engine_metadata::brokers::EndpointType;
+use engine_metadata::configs::broker_configs::BrokerValues;
+use engine_metadata::quotas;
 use engine_runtime::io::{Class, Instant, Listener, Stream, WarningThrottle};
 use engine_runtime::stats::limits::{Limit, Usage};
 

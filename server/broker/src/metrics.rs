@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::mirror::MirrorMetrics;
-use engine_metadata::metadata::configs::broker_configs::Settings;
-use engine_metadata::metadata::image::MetadataImage;
+use engine_metadata::configs::broker_configs::Settings;
+use engine_metadata::image::MetadataImage;
 use engine_runtime::io::store::StoreErrorKind;
 use engine_runtime::io::{Instant, linux};
 use engine_runtime::memory::Class;
@@ -161,8 +161,8 @@ pub fn example() -> String {
 /// Returns a node that leads the only partition of one topic, and has the optional metrics of partitions.
 #[cfg(any(test, feature = "docs"))]
 fn example_node(core: &CoreStats) -> Node {
-    use engine_metadata::metadata::image::Topic;
-    use engine_metadata::metadata::partitions::PartitionState;
+    use engine_metadata::image::Topic;
+    use engine_metadata::partitions::PartitionState;
     use engine_storage::shard::message::PartitionId;
     use engine_storage::shard::reports::partitions::{LeaderOffsets, PartitionSample, Placement};
     use wire::protocol::Uuid;

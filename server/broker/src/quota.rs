@@ -17,8 +17,8 @@ use std::time::Duration;
 
 use core_rates::CoreRates;
 use engine::node::Core;
-use engine_metadata::metadata::configs::broker_configs::BrokerValues;
-use engine_metadata::metadata::quotas;
+use engine_metadata::configs::broker_configs::BrokerValues;
+use engine_metadata::quotas;
 use engine_runtime::io::Instant;
 use engine_runtime::stats::CoreStats;
 use engine_runtime::stats::limits::Limit;

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 
 use engine_control::controller::scram::ScramAlteration;
 use engine_control::controller::{ControllerReply, ControllerRequest};
-use engine_metadata::metadata::scram::{ScramMechanism, Secret};
+use engine_metadata::scram::{ScramMechanism, Secret};
 use engine_runtime::io::{Class, Io, local};
 
 use crate::broker::Broker;

@@ -18,7 +18,7 @@ use std::time::Duration;
 use engine::node::group_lag::LagMonitor;
 use engine::node::{Core, Message, StartError};
 use engine_control::quorum::member::MemberError;
-use engine_metadata::metadata::brokers::{Endpoint, EndpointType};
+use engine_metadata::brokers::{Endpoint, EndpointType};
 use engine_runtime::io::mailbox::Mailbox;
 use engine_runtime::io::{Class, Io, LocalFuture};
 use futures_lite::future;

@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use engine_metadata::metadata::acls::{AclBinding, Defect};
-use engine_metadata::metadata::features::{self, ELIGIBLE_LEADER_REPLICAS_VERSION};
+use engine_metadata::acls::{AclBinding, Defect};
+use engine_metadata::features::{self, ELIGIBLE_LEADER_REPLICAS_VERSION};
 
 use crate::broker::Broker;
 use crate::security::ineffective::LocalNode;
@@ -70,7 +70,7 @@ fn acl_warning((acl, defect): (AclBinding, Defect)) -> String {
 
 #[cfg(test)]
 mod tests {
-    use engine_metadata::metadata::image::MetadataImage;
+    use engine_metadata::image::MetadataImage;
 
     use super::*;
     use crate::security::node::Security;

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use engine_coordinator::coordinator::Producer;
+use engine_coordinator::Producer;
 use engine_runtime::memory::heap::{entry_bytes, node_bytes};
 use engine_runtime::memory::{Loan, SpareMemory};
 use engine_storage::shard::message::{PartitionId, VerificationGuard};

@@ -3,7 +3,7 @@
 //! A share is a multiple of the space that stays free. It shrinks as the registry fills, so a small subject still fits
 //! after the large ones have been stopped. The registry stores no authors: a user's subjects are those it may write.
 
-use engine_metadata::metadata::acls::Operation;
+use engine_metadata::acls::Operation;
 
 use crate::error::Error;
 use crate::session::{Scope, Session};

@@ -1,7 +1,7 @@
 //! Decides on a change: a view and a request give a reply and the records to append (G3 to G6).
 
 use engine::node::schema_log::{PAGE_BYTES, TOPIC, Writer};
-use engine_metadata::metadata::acls::Operation;
+use engine_metadata::acls::Operation;
 use serde_json::json;
 
 use crate::candidate::Candidate;

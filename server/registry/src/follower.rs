@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine::node::schema_log::{self, LogReply, LogRequest, Page, ReadPosition, TOPIC, Writer};
-use engine_metadata::metadata::schema_ids::MAX_RESERVED_END;
+use engine_metadata::schema_ids::MAX_RESERVED_END;
 use wire::protocol::ApiError;
 
 use crate::error::Error;

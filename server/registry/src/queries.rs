@@ -1,7 +1,7 @@
 //! Answers the requests that change nothing. Every list has only the subjects that the caller may read (G15).
 
 use engine::node::schema_log::Writer;
-use engine_metadata::metadata::acls::Operation;
+use engine_metadata::acls::Operation;
 use schemas::Format;
 use serde_json::json;
 

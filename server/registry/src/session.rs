@@ -4,7 +4,7 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use engine_metadata::metadata::acls::Operation;
+use engine_metadata::acls::Operation;
 use schemas::{Analysis, Fingerprints, Format, Incompatibility, MAX_DEPTH, Referenced, Source};
 
 use crate::error::Error;

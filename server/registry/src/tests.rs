@@ -9,7 +9,7 @@ use std::time::Duration;
 use engine::node::schema_log::{
     AppendCondition, CONFLICT, LogReply, LogRequest, Losses, Page, RESTORE_KEY, ReservedIds, Writer,
 };
-use engine_metadata::metadata::acls::Operation;
+use engine_metadata::acls::Operation;
 use futures_lite::future::block_on;
 use schemas::{Analysis, Fingerprints, Format, Incompatibility, Source};
 use serde_json::{Value, json};

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use engine_control::controller::migration::SUBSTITUTE_USER;
-use engine_metadata::metadata::configs::broker_configs::ABSENT_NODES;
-use engine_metadata::metadata::features;
+use engine_metadata::configs::broker_configs::ABSENT_NODES;
+use engine_metadata::features;
 use engine_runtime::io::sim::{CrashKind, Faults, World};
 use engine_runtime::version::Version;
 use testkit::{CapturedLog, Fetch, TestRng, archive, selected_seeds};

@@ -16,7 +16,7 @@ pub(crate) mod scenarios;
 use std::sync::Arc;
 
 use engine::mirror::api::{Action, MirrorList, MirrorRequest, MirrorSettings, MirrorStatus};
-use engine_metadata::metadata::MetadataImage;
+use engine_metadata::MetadataImage;
 use serde::de::DeserializeOwned;
 use wire::protocol::ErrorCode;
 use wire::protocol::messages::corelog_mirrors::{CorelogMirrorsRequest, CorelogMirrorsResponse};

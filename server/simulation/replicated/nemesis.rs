@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::degraded::{AUTO_DEGRADE, BrokerCondition};
-use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::degraded::{AUTO_DEGRADE, BrokerCondition};
+use engine_metadata::partitions::PartitionState;
 use engine_runtime::io::Class;
 use engine_runtime::io::sim::{CrashKind, Faults};
 use testkit::TestRng;

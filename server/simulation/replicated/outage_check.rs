@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::partitions::NO_LEADER;
+use engine_metadata::MetadataImage;
+use engine_metadata::partitions::NO_LEADER;
 use testkit::{Fetch, TestRng};
 use wire::protocol::messages::fetch::FetchResponse;
 use wire::protocol::{ErrorCode, Records};

@@ -3,8 +3,8 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use engine_metadata::metadata::acls::{Operation, PatternType, Permission, ResourceType};
-use engine_metadata::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
+use engine_metadata::acls::{Operation, PatternType, Permission, ResourceType};
+use engine_metadata::configs::broker_configs::STANDARD_AUTHORIZER;
 use engine_runtime::io::Class;
 use engine_runtime::io::sim::{CrashKind, Faults, World};
 use testkit::{FindCoordinator, TestRng};

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use checker::Summary;
 use engine::node::schema_log::{LogReply, LogRequest, TOPIC};
-use engine_metadata::metadata::acls::Operation;
+use engine_metadata::acls::Operation;
 use engine_runtime::io::local::FifoLock;
 use engine_runtime::io::sim::{Faults, World};
 use engine_runtime::io::{Instant, Io};

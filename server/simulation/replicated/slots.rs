@@ -1,6 +1,6 @@
 //! Scenarios in which a log could end up on two shards of a broker, or on none.
 
-use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::partitions::PartitionState;
 use engine_runtime::io::sim::{CrashKind, Faults, World};
 use testkit::TestRng;
 

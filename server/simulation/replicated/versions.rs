@@ -6,8 +6,8 @@
 
 use std::rc::Rc;
 
-use engine_metadata::metadata::configs::broker_configs::MAX_VERSION;
-use engine_metadata::metadata::features::CORELOG_VERSION;
+use engine_metadata::configs::broker_configs::MAX_VERSION;
+use engine_metadata::features::CORELOG_VERSION;
 use engine_runtime::version::Version;
 use testkit::TestRng;
 use wire::protocol::messages::update_features::{FeatureUpdateKey, UpdateFeaturesRequest, UpdateFeaturesResponse};

@@ -1,8 +1,8 @@
 //! Requests that name many resources, on a broker whose ACLs are slow to evaluate. The handlers must yield between the
 //! checks.
 
-use engine_metadata::metadata::acls::{CLUSTER_NAME, Operation, PatternType, Permission, ResourceType};
-use engine_metadata::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
+use engine_metadata::acls::{CLUSTER_NAME, Operation, PatternType, Permission, ResourceType};
+use engine_metadata::configs::broker_configs::STANDARD_AUTHORIZER;
 use testkit::FindCoordinator;
 use wire::protocol::messages::alter_share_group_offsets::AlterShareGroupOffsetsRequestTopic;
 use wire::protocol::messages::create_acls::AclCreation;

@@ -112,7 +112,7 @@ fn offsets_by_topic_id_obey_the_acls_of_the_name() {
         assert!(results.eq(ids.into_iter().zip(errors)), "{response:?}");
 
         // The transaction is open in the offsets topic. In transaction version 2, its marker needs a higher epoch.
-        let partition_indexes = vec![engine_coordinator::coordinator::partition_of("g", 50)];
+        let partition_indexes = vec![engine_coordinator::partition_of("g", 50)];
         for (transaction_version, error) in [(2, E::InvalidProducerEpoch), (1, E::None)] {
             let name = "__consumer_offsets".into();
             let marker = WritableTxnMarker {

@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use engine::node::MaxDisk;
-use engine_coordinator::coordinator::partition_of;
+use engine_coordinator::partition_of;
 use engine_runtime::io::{Class, Io, local};
 use testkit::{Fetch, FindCoordinator};
 use wire::protocol::ErrorCode;

@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use engine_metadata::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
+use engine_metadata::configs::broker_configs::STANDARD_AUTHORIZER;
 use engine_runtime::io::Io;
 use engine_runtime::limits::SHARE_IDLE_TIMEOUT;
 use engine_runtime::memory::Class;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use engine_metadata::metadata::acls::{Operation, Permission, ResourceType};
+use engine_metadata::acls::{Operation, Permission, ResourceType};
 use engine_runtime::io::Io;
 use wire::protocol::ErrorCode as E;
 use wire::protocol::messages::create_acls::{AclCreation, CreateAclsRequest};

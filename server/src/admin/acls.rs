@@ -189,7 +189,7 @@ impl AdminClient {
 
 #[cfg(test)]
 mod tests {
-    use engine_metadata::metadata::acls::{Operation, PatternType, Permission, ResourceType};
+    use engine_metadata::acls::{Operation, PatternType, Permission, ResourceType};
 
     use super::*;
 

@@ -7,7 +7,7 @@ use std::io::{self, Write};
 
 use corelog_broker::handlers::diagnostics::DiagnosticsRequest;
 use corelog_broker::stats::report::{MAX_REPORT_ROWS, NodeStatsRequest};
-use engine_metadata::metadata::configs::broker_configs;
+use engine_metadata::configs::broker_configs;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde::Serialize;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use engine_metadata::metadata::configs::broker_configs;
+use engine_metadata::configs::broker_configs;
 use serde::Serialize;
 
 use super::client::AdminClient;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use engine_metadata::metadata::configs::topic_configs::{self, Deletes};
+use engine_metadata::configs::topic_configs::{self, Deletes};
 
 use super::client::AdminClient;
 use super::configs::{ConfigSource, Configs};

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corelog_broker::http_memory::RequestMemory;
-use engine_coordinator::coordinator::CoordinatorKind;
+use engine_coordinator::CoordinatorKind;
 use serde::{Serialize, Serializer};
 use units::count;
 use wire::protocol::messages::list_groups::ListGroupsRequest;

@@ -3,8 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use engine_metadata::metadata::brokers::address;
-use engine_metadata::metadata::partitions::is_under_replicated;
+use engine_metadata::brokers::address;
+use engine_metadata::partitions::is_under_replicated;
 use serde::{Deserialize, Serialize, Serializer};
 use wire::protocol::messages::describe_cluster::DescribeClusterRequest;
 use wire::protocol::messages::list_partition_reassignments::ListPartitionReassignmentsRequest;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use corelog_broker::addresses::host_and_port;
 use corelog_broker::handlers::quorum::METADATA_TOPIC;
-use engine_metadata::metadata::brokers::address;
-use engine_metadata::metadata::features::CORELOG_VERSION;
+use engine_metadata::brokers::address;
+use engine_metadata::features::CORELOG_VERSION;
 use serde::Serialize;
 use wire::protocol::Uuid;
 use wire::protocol::messages::add_raft_voter::{AddRaftVoterRequest, Listener};

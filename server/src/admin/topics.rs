@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use corelog_broker::stats::summary::Durability;
-use engine_metadata::metadata::configs::topic_configs::DURABILITY;
+use engine_metadata::configs::topic_configs::DURABILITY;
 use serde::Serialize;
 use wire::protocol::messages::create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic};
 use wire::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};

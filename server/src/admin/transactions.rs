@@ -14,7 +14,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use engine_coordinator::coordinator::CoordinatorKind;
+use engine_coordinator::CoordinatorKind;
 use serde::Serialize;
 use units::count;
 use wire::protocol::messages::describe_acls::DescribeAclsRequest;

@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use corelog_broker::security::sasl::scram;
 use engine_client::sasl::Mechanism;
-use engine_metadata::metadata::scram::ScramMechanism;
+use engine_metadata::scram::ScramMechanism;
 use serde::{Serialize, Serializer};
 use wire::protocol::messages::alter_user_scram_credentials::{
     AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, ScramCredentialDeletion,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser};
 use clap::{Args, Subcommand};
-use engine_metadata::metadata::acls::{CLUSTER_NAME, Defect, Host};
+use engine_metadata::acls::{CLUSTER_NAME, Defect, Host};
 use serde_json::json;
 
 use super::args::{ConfirmArgs, Family};

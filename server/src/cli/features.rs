@@ -1,8 +1,8 @@
 //! The `corelog cluster features` commands.
 
 use clap::{Args, Subcommand};
-use engine_metadata::metadata::acls::Host;
-use engine_metadata::metadata::features::CORELOG_VERSION;
+use engine_metadata::acls::Host;
+use engine_metadata::features::CORELOG_VERSION;
 use engine_runtime::version::Version;
 use serde_json::json;
 use wire::protocol::ErrorCode;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, Args, Subcommand};
 use engine::mirror::api::{Created, MirrorSettings, MirrorStatus, State, TopicStatus};
-use engine_coordinator::coordinator::pattern::Pattern;
+use engine_coordinator::pattern::Pattern;
 use serde_json::json;
 
 use self::denials::{Decisions, DenialArgs};

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use clap::{Args, Subcommand};
 use corelog_broker::stats::summary::Durability;
 use engine_control::controller::operations::api::Goal;
-use engine_metadata::metadata::configs::config_docs;
-use engine_metadata::metadata::configs::topic_configs::DURABILITY;
+use engine_metadata::configs::config_docs;
+use engine_metadata::configs::topic_configs::DURABILITY;
 use serde_json::json;
 
 use super::args::{ClientArgs, ConfirmArgs, Family};

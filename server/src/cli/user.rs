@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use clap::builder::NonEmptyStringValueParser;
 use console::Term;
-use engine_metadata::metadata::scram::ScramMechanism;
+use engine_metadata::scram::ScramMechanism;
 use serde_json::json;
 
 use super::args::{ConfirmArgs, Family, read_input};

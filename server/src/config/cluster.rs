@@ -7,7 +7,7 @@ use corelog_broker::addresses::{host_and_port, parse_address};
 use corelog_broker::security::listener::{ListenerConfig, Protocol};
 use engine::node::ClusterConfig;
 use engine_control::controller::voters::AUTO_JOIN;
-use engine_metadata::metadata::brokers::{self, CLUSTER_LISTENER, CONTROLLER_LISTENER, Endpoint, EndpointType};
+use engine_metadata::brokers::{self, CLUSTER_LISTENER, CONTROLLER_LISTENER, Endpoint, EndpointType};
 use tokio::net::TcpSocket;
 
 use super::{Serve, listeners};

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use corelog_broker::security::scope::Configs;
-use engine_metadata::metadata::configs::broker_configs;
+use engine_metadata::configs::broker_configs;
 
 use super::{environment, kraft, names};
 

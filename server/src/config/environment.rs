@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
-use engine_metadata::metadata::configs::broker_configs::is_secret;
+use engine_metadata::configs::broker_configs::is_secret;
 
 use super::names;
 

@@ -8,8 +8,8 @@ use corelog_broker::security::stores::read_file;
 use engine::node::kafka_storage::{CHECKPOINT_FILES, FormatOptions};
 use engine_client::scram::salted_password;
 use engine_control::controller::scram::{MAX_ITERATIONS, MIN_ITERATIONS};
-use engine_metadata::metadata::MetadataRecord;
-use engine_metadata::metadata::scram::{ScramCredential, ScramMechanism};
+use engine_metadata::MetadataRecord;
+use engine_metadata::scram::{ScramCredential, ScramMechanism};
 
 /// The variable of Kafka's image that holds further arguments of the tool.
 pub(super) const VARIABLE: &str = "STORAGE_FORMAT_ARGS";

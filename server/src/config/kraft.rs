@@ -12,10 +12,10 @@ use corelog_broker::security::controller_listener::ControllerListener;
 use corelog_broker::security::listener::Protocol;
 use corelog_broker::security::scope::Configs;
 use engine::node::kafka_storage::FormatOptions;
-use engine_metadata::metadata::MetadataRecord;
-use engine_metadata::metadata::brokers::CLUSTER_LISTENER;
-use engine_metadata::metadata::configs::broker_configs::listener_prefix;
-use engine_metadata::metadata::configs::config_docs;
+use engine_metadata::MetadataRecord;
+use engine_metadata::brokers::CLUSTER_LISTENER;
+use engine_metadata::configs::broker_configs::listener_prefix;
+use engine_metadata::configs::config_docs;
 
 use super::cluster::parse_controllers;
 use super::listeners::{bindable, protocol_of, split};

@@ -8,7 +8,7 @@ use corelog_broker::addresses::parse_address;
 use corelog_broker::security::listener::{ListenerConfig, Protocol};
 use corelog_broker::security::node::HTTP_LISTENER;
 use corelog_broker::security::scope::{Configs, Scope};
-use engine_metadata::metadata::brokers::{CLUSTER_LISTENER, Endpoint};
+use engine_metadata::brokers::{CLUSTER_LISTENER, Endpoint};
 use engine_runtime::io::linux::canonical_host_name;
 
 /// Splits `[NAME://]HOST:PORT` into the upper-case name, if any, and the address. The host may be empty.

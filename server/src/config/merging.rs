@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use engine_metadata::metadata::configs::broker_configs::is_secret;
+use engine_metadata::configs::broker_configs::is_secret;
 
 use super::providers::{self, Providers};
 use super::toml_file::read_toml;

@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use clap::{Args, Command};
-use engine_metadata::metadata::configs::{broker_configs, config_docs, reference};
+use engine_metadata::configs::{broker_configs, config_docs, reference};
 
 use super::{Serve, kraft};
 

@@ -9,7 +9,7 @@
 
 use corelog_broker::security::scope::Configs;
 use credentials::properties;
-use engine_metadata::metadata::configs::{broker_configs, config_docs};
+use engine_metadata::configs::{broker_configs, config_docs};
 
 use super::{Serve, critical, kraft, names, providers};
 

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use corelog_broker::security::listener::ListenerConfig;
 use corelog_broker::security::node::SecurityConfig;
 use engine::node::{BypassPolicy, ChosenClusterId, ClusterConfig, JournalLocation, MaxDisk};
-use engine_replication::replication::ReplicationTimeouts;
+use engine_replication::ReplicationTimeouts;
 use engine_runtime::io::linux::{DirectIo, IoBackend};
 
 use super::{ExternalRegistryConfig, MemorySize};
@@ -35,7 +35,7 @@ pub struct Settings {
     /// The id that the cluster must have (`--cluster-id`).
     pub cluster_id: Option<ChosenClusterId>,
     /// The records that a new cluster begins with.
-    pub initial_records: Vec<engine_metadata::metadata::MetadataRecord>,
+    pub initial_records: Vec<engine_metadata::MetadataRecord>,
     /// Where the journals are kept (`--journal-dir`, `--retire-journal-dir`).
     pub journal_location: JournalLocation,
     /// The client listeners: broker listeners first, then the controller listener if there is one.

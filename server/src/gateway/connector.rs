@@ -17,7 +17,7 @@ use corelog_broker::broker::BrokerConfig;
 use corelog_broker::http_memory::Charge;
 use corelog_broker::security::caller::{self, Admission, Caller, MAX_MESSAGE_BYTES};
 use engine::node::{Message, Origin};
-use engine_metadata::metadata::features;
+use engine_metadata::features;
 use engine_runtime::io::DetachedStream;
 use engine_runtime::io::mailbox::ExternalSender;
 use engine_runtime::link::connection::{Channel, Greeting, Preamble};

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use engine_metadata::metadata::scram::ScramMechanism::Sha256;
+use engine_metadata::scram::ScramMechanism::Sha256;
 use engine_runtime::link::eviction::network_of;
 
 /// The most failures in a [`WINDOW`], which begins with the first of them.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use corelog_broker::security::node::Security;
 use engine::mirror::SourceConfigs;
 use engine::node::NodeConfig;
-use engine_metadata::metadata::configs::broker_configs::Settings as BrokerSettings;
+use engine_metadata::configs::broker_configs::Settings as BrokerSettings;
 use engine_runtime::io::{DiskSpace, MIN_ZERO_COPY_BYTES, linux};
 use engine_runtime::limits::{DELETION_STEP_BYTES, MIN_JOURNAL_BYTES, disk_full_threshold};
 

@@ -17,7 +17,7 @@ use corelog_broker::health::{is_live, is_ready};
 use corelog_broker::http_memory::Charge;
 use corelog_broker::metrics::{self, ProcFiles};
 use corelog_broker::security::local_peers;
-use engine_metadata::metadata::degraded::BrokerCondition;
+use engine_metadata::degraded::BrokerCondition;
 use engine_runtime::io::{Instant, linux};
 use engine_runtime::stats::{CoreStats, Gauge, ReplicationStats};
 use tokio::sync::Mutex;
@@ -264,7 +264,7 @@ fn sync_problem(cores: &[Arc<CoreStats>], condition: Option<BrokerCondition>) ->
 
 #[cfg(test)]
 mod tests {
-    use engine_metadata::metadata::degraded::SlowCause;
+    use engine_metadata::degraded::SlowCause;
 
     use super::*;
 

@@ -2,7 +2,7 @@
 //!
 //! The answers depend only on the assignment of replicas and votes. `/ready?in-sync=1` gives the state of each node.
 
-use engine_metadata::metadata::image::MetadataImage;
+use engine_metadata::image::MetadataImage;
 use units::count;
 
 /// The number of topics that an objection names.

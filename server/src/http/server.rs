@@ -31,7 +31,7 @@ use corelog_broker::limits::ACCEPT_PAUSE;
 use corelog_broker::security::tls::Tls;
 use engine::node::Message;
 use engine::node::schema_log::RegistryPort;
-use engine_metadata::metadata::brokers::{EndpointType, address};
+use engine_metadata::brokers::{EndpointType, address};
 use engine_runtime::io::mailbox::ExternalSender;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;

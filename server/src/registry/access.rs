@@ -11,7 +11,7 @@ use corelog_broker::security::authorizer::{Authorizer, Operation, Resource};
 use corelog_broker::security::caller::Caller;
 use corelog_broker::security::node::HTTP_LISTENER;
 use corelog_broker::security::principal::{ANONYMOUS, principal_of};
-use engine_metadata::metadata::acls::Subject;
+use engine_metadata::acls::Subject;
 use engine_runtime::io::linux;
 use registry::{Change, Error, Permissions, Scope};
 use serde_json::json;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use corelog_broker::http_memory::RequestMemory;
 use corelog_broker::security::authorizer::Authorizer;
 use corelog_broker::security::caller::Caller;
-use engine_metadata::metadata::MetadataImage;
+use engine_metadata::MetadataImage;
 use registry::{Change, Error, ParseError, Parsers, Query, Reply, ResolvedSchema, SchemaKey, Session, View, view_for};
 use schemas::{Analysis, Format, Incompatibility, Source};
 

@@ -13,7 +13,7 @@ use corelog_broker::allocator::release_free_memory;
 use corelog_broker::http_memory::Charge;
 use corelog_broker::security::caller::Caller;
 use engine::node::schema_log::{LogReply, LogRequest, TOPIC};
-use engine_metadata::metadata::brokers::EndpointType;
+use engine_metadata::brokers::EndpointType;
 use engine_storage::shard::SubjectIds;
 use futures_lite::future::block_on;
 use registry::{Brokers, Error, Follower, Publisher, Store, View};

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use corelog_broker::security::stores::{Store, Stores, read_file};
 use corelog_broker::security::tls;
-use engine_metadata::metadata::configs::broker_configs::ConfigSource;
+use engine_metadata::configs::broker_configs::ConfigSource;
 use engine_runtime::link::trust::NODE_NAME;
 use serde_json::Value;
 use testkit::CreateTopics;

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use engine_coordinator::coordinator::partition_of;
+use engine_coordinator::partition_of;
 use regex_automata::meta::Regex;
 use serde_json::Value;
 use testkit::Produce;

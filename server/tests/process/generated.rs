@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use codec::Schemas;
 use corelog_broker::apis::Api;
-use engine_metadata::metadata::acls::{Operation, PatternType, Permission, ResourceType};
+use engine_metadata::acls::{Operation, PatternType, Permission, ResourceType};
 use node::{Connection, Node, Outcome};
 use testkit::{FindCoordinator, TestRng};
 use values::{Episode, Values};

@@ -293,8 +293,7 @@ fn every_setting_of_kafka_takes_effect_or_is_named_in_a_warning() {
     let translated = ["config.providers", "controller.quorum.bootstrap.servers", "security.inter.broker.protocol"];
     let (_, defaults) = file.split_once("\n\n").unwrap();
     for (name, _) in defaults.lines().filter_map(|line| line.split_once('=')) {
-        let has_effect =
-            engine_metadata::metadata::configs::config_docs::has_effect(name) || translated.contains(&name);
+        let has_effect = engine_metadata::configs::config_docs::has_effect(name) || translated.contains(&name);
         // Its only accepted value is the default.
         assert!(has_effect != warned.contains(&name) || name == "principal.builder.class", "{name}: {log}");
     }

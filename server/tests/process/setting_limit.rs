@@ -1,6 +1,6 @@
 //! Tests that no client gets around the limits on settings and partitions, or keeps an operator from blocking it.
 
-use engine_metadata::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
+use engine_metadata::configs::broker_configs::STANDARD_AUTHORIZER;
 use wire::protocol::ErrorCode;
 use wire::protocol::messages::alter_client_quotas::{
     AlterClientQuotasRequest, OpData, RequestEntityData, RequestEntryData,

@@ -11,7 +11,7 @@ mod s3_mock;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use engine_metadata::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
+use engine_metadata::configs::broker_configs::STANDARD_AUTHORIZER;
 use serde_json::Value;
 use testkit::{CreateTopics, FindCoordinator};
 use wire::protocol::ErrorCode;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use engine_metadata::metadata::acls::{AclBinding, AclFilter, CLUSTER_NAME, Host, ResourceType};
-use engine_metadata::metadata::records::MetadataRecord;
+use engine_metadata::acls::{AclBinding, AclFilter, CLUSTER_NAME, Host, ResourceType};
+use engine_metadata::records::MetadataRecord;
 use engine_runtime::io::BYTES_COPIED_PER_COST;
 use wire::protocol::{ApiError, ErrorCode};
 

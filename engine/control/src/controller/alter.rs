@@ -6,14 +6,12 @@
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine_metadata::metadata::configs::broker_configs::{self, BrokerValues, MIN_INSYNC_REPLICAS, UpdateMode};
-use engine_metadata::metadata::configs::resource_configs::{self, ResourceKind};
-use engine_metadata::metadata::configs::{
-    self, ConfigType, MAX_VALUE_BYTES, dynamic_configs, effective, topic_configs,
-};
-use engine_metadata::metadata::cordon::{self, CORDONED_LOG_DIRS};
-use engine_metadata::metadata::records::MetadataRecord;
-use engine_metadata::metadata::{MetadataImage, features};
+use engine_metadata::configs::broker_configs::{self, BrokerValues, MIN_INSYNC_REPLICAS, UpdateMode};
+use engine_metadata::configs::resource_configs::{self, ResourceKind};
+use engine_metadata::configs::{self, ConfigType, MAX_VALUE_BYTES, dynamic_configs, effective, topic_configs};
+use engine_metadata::cordon::{self, CORDONED_LOG_DIRS};
+use engine_metadata::records::MetadataRecord;
+use engine_metadata::{MetadataImage, features};
 use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use super::request::{ConfigChange, ConfigResource, Setting, occurrences};

@@ -13,12 +13,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use engine_metadata::metadata::brokers::{Broker, BrokerStatus, FenceReason};
-use engine_metadata::metadata::degraded::BrokerCondition;
-use engine_metadata::metadata::elections::Contest;
-use engine_metadata::metadata::image::Topic;
-use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
-use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use engine_metadata::brokers::{Broker, BrokerStatus, FenceReason};
+use engine_metadata::degraded::BrokerCondition;
+use engine_metadata::elections::Contest;
+use engine_metadata::image::Topic;
+use engine_metadata::partitions::{NO_LEADER, PartitionState};
+use engine_metadata::{MetadataImage, MetadataRecord};
 use engine_runtime::ids::PartitionId;
 use engine_runtime::stats::ForcedElectionReason;
 use wire::protocol::{ApiError, ErrorCode, Uuid};
@@ -70,7 +70,7 @@ pub struct SuspectLogs {
     /// counter could not be read.
     ///
     /// A running broker keeps increasing the counter and reports it to the controller. A restored disk therefore holds
-    /// a lower value than [`NodeInfo::disk_generation`](engine_metadata::metadata::brokers::NodeInfo::disk_generation)
+    /// a lower value than [`NodeInfo::disk_generation`](engine_metadata::brokers::NodeInfo::disk_generation)
     /// in the cluster metadata.
     pub disk_generation: Option<u64>,
     /// True if the broker starts without some of its journals, and without `--accept-loss`, because other brokers have

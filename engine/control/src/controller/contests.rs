@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use engine_metadata::metadata::MetadataRecord;
-use engine_metadata::metadata::elections::{Contest, LogEndReport};
-use engine_metadata::metadata::partitions::NO_LEADER;
+use engine_metadata::MetadataRecord;
+use engine_metadata::elections::{Contest, LogEndReport};
+use engine_metadata::partitions::NO_LEADER;
 use engine_runtime::ids::PartitionId;
 
 use super::Context;

@@ -5,14 +5,14 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine_metadata::metadata::configs::broker_configs::{
+use engine_metadata::configs::broker_configs::{
     self, BROKER_CONFIGS, BrokerConfigDef, BrokerValues, ConfigSource, INTERNAL_CONFIGS, Level, MIN_INSYNC_REPLICAS,
     Settings, UpdateMode,
 };
-use engine_metadata::metadata::configs::resource_configs::{self, ResourceKind};
-use engine_metadata::metadata::configs::topic_configs::{TOPIC_CONFIGS, TopicConfigDef};
-use engine_metadata::metadata::configs::{ConfigDef, ConfigType, MAX_VALUE_BYTES, effective};
-use engine_metadata::metadata::image::MetadataImage;
+use engine_metadata::configs::resource_configs::{self, ResourceKind};
+use engine_metadata::configs::topic_configs::{TOPIC_CONFIGS, TopicConfigDef};
+use engine_metadata::configs::{ConfigDef, ConfigType, MAX_VALUE_BYTES, effective};
+use engine_metadata::image::MetadataImage;
 use wire::protocol::{ApiError, ErrorCode};
 
 use super::request::ConfigResource;
@@ -157,7 +157,7 @@ fn topic_entries(own: &BTreeMap<String, String>, broker: &BrokerValues<'_>) -> V
 
 /// Returns true if DescribeConfigs lists the config `def` of a topic or group whose overrides are `own`.
 fn is_listed(def: &ConfigDef, own: &BTreeMap<String, String>) -> bool {
-    own.contains_key(def.name) || !engine_metadata::metadata::configs::LISTED_ONLY_IF_SET.contains(&def.name)
+    own.contains_key(def.name) || !engine_metadata::configs::LISTED_ONLY_IF_SET.contains(&def.name)
 }
 
 /// Returns those config entries of a new topic that can differ from [`topic_defaults`]. These are the topic's overrides
@@ -301,7 +301,7 @@ fn entry(def: &ConfigDef, value: Option<String>, mut synonyms: Vec<ConfigSynonym
 
 #[cfg(test)]
 mod tests {
-    use engine_metadata::metadata::records::MetadataRecord;
+    use engine_metadata::records::MetadataRecord;
     use wire::protocol::Uuid;
 
     use super::*;

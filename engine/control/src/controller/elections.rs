@@ -4,8 +4,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
-use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use engine_metadata::partitions::{NO_LEADER, PartitionState};
+use engine_metadata::{MetadataImage, MetadataRecord};
 use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use super::Context;

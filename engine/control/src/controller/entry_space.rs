@@ -6,7 +6,7 @@
 
 use std::cell::Cell;
 
-use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::partitions::PartitionState;
 
 /// An upper bound on the encoded size of a partition record without its broker ids and slots, in bytes.
 const FIXED_RECORD_BYTES: usize = 76;

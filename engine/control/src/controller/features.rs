@@ -4,13 +4,13 @@
 
 use std::collections::BTreeSet;
 
-use engine_metadata::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
-use engine_metadata::metadata::features::{
+use engine_metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
+use engine_metadata::features::{
     CORELOG_VERSION, ELIGIBLE_LEADER_REPLICAS_VERSION, KRAFT_VERSION, METADATA_VERSION, find, level, max_version_of,
     version,
 };
-use engine_metadata::metadata::image::MetadataImage;
-use engine_metadata::metadata::records::MetadataRecord;
+use engine_metadata::image::MetadataImage;
+use engine_metadata::records::MetadataRecord;
 use engine_runtime::version::Version;
 use wire::protocol::{ApiError, ErrorCode};
 
@@ -202,7 +202,7 @@ fn metadata_downgrade_error(level: i16, upgrade_type: i8) -> ApiError {
 
 #[cfg(test)]
 mod tests {
-    use engine_metadata::metadata::features::STREAMS_VERSION;
+    use engine_metadata::features::STREAMS_VERSION;
 
     use super::*;
 

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::partitions::IsrChange;
+use engine_metadata::MetadataImage;
+use engine_metadata::partitions::IsrChange;
 use engine_runtime::ids::PartitionId;
 use engine_runtime::io::Instant;
 use engine_runtime::stats::ForcedElectionReason;

@@ -9,9 +9,9 @@
 
 use std::collections::BTreeSet;
 
-use engine_metadata::metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
-use engine_metadata::metadata::partitions::{IsrChange, PartitionState};
-use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use engine_metadata::configs::broker_configs::MIN_INSYNC_REPLICAS;
+use engine_metadata::partitions::{IsrChange, PartitionState};
+use engine_metadata::{MetadataImage, MetadataRecord};
 use engine_runtime::ids::PartitionId;
 use wire::protocol::{ErrorCode, Uuid};
 

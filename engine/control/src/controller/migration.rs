@@ -11,10 +11,10 @@
 
 use std::ops::RangeInclusive;
 
-use engine_metadata::metadata::acls::{AclBinding, Defect, PatternType, ResourceType};
-use engine_metadata::metadata::configs::broker_configs::ABSENT_NODES;
-use engine_metadata::metadata::features::{CORELOG_VERSION, can_serve, version};
-use engine_metadata::metadata::{MetadataImage, MetadataRecord, Settings};
+use engine_metadata::acls::{AclBinding, Defect, PatternType, ResourceType};
+use engine_metadata::configs::broker_configs::ABSENT_NODES;
+use engine_metadata::features::{CORELOG_VERSION, can_serve, version};
+use engine_metadata::{MetadataImage, MetadataRecord, Settings};
 use engine_runtime::version::Version;
 use wire::protocol::{ApiError, ErrorCode};
 

@@ -9,15 +9,15 @@ mod topics;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine_metadata::metadata::acls::{AclBinding, Permission, ResourceType};
-use engine_metadata::metadata::configs::topic_configs::is_read_only;
-use engine_metadata::metadata::mirrors::{
+use engine_metadata::acls::{AclBinding, Permission, ResourceType};
+use engine_metadata::configs::topic_configs::is_read_only;
+use engine_metadata::mirrors::{
     self, Mirror, MirrorSettings, MirroredTopic, PartitionUpdate, Phase, Position, Seal, SourceHistory, WriteDenial,
     is_copied_config,
 };
-use engine_metadata::metadata::partitions::PartitionState;
-use engine_metadata::metadata::remote::{MAX_SAVED_PRODUCER_ID, RESTORE_PRODUCER_ID_GAP};
-use engine_metadata::metadata::{MetadataRecord, random_id};
+use engine_metadata::partitions::PartitionState;
+use engine_metadata::remote::{MAX_SAVED_PRODUCER_ID, RESTORE_PRODUCER_ID_GAP};
+use engine_metadata::{MetadataRecord, random_id};
 use engine_runtime::ids::PartitionId;
 use engine_runtime::link::field::{fields, variants};
 pub use topics::SourceTopic;

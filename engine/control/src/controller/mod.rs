@@ -38,10 +38,10 @@ pub mod voters;
 
 use std::sync::Arc;
 
-use engine_metadata::metadata::acls::Permission;
-use engine_metadata::metadata::image::ApplyError;
-use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
-use engine_metadata::metadata::{MetadataImage, MetadataRecord, Settings};
+use engine_metadata::acls::Permission;
+use engine_metadata::image::ApplyError;
+use engine_metadata::partitions::{NO_LEADER, PartitionState};
+use engine_metadata::{MetadataImage, MetadataRecord, Settings};
 use engine_runtime::ids::CoordinatorKind;
 use engine_runtime::io::{LocalFuture, YieldBudget};
 use engine_runtime::limits::INTERNAL_PARTITIONS;
@@ -369,10 +369,7 @@ impl Controller {
             }
         };
         debug_assert!(
-            context
-                .records
-                .iter()
-                .all(|record| record.exists_in(engine_metadata::metadata::features::version(&self.image))),
+            context.records.iter().all(|record| record.exists_in(engine_metadata::features::version(&self.image))),
             "a new kind of metadata record must wait until the cluster has finalized its version"
         );
         if !self.has_memory_for(request, &after) {

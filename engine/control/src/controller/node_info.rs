@@ -1,7 +1,7 @@
 //! The information that each node announces at startup: its supported features and its endpoint (KIP-919).
 
-use engine_metadata::metadata::brokers::{NodeInfo, Voter};
-use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use engine_metadata::brokers::{NodeInfo, Voter};
+use engine_metadata::{MetadataImage, MetadataRecord};
 use wire::protocol::Uuid;
 
 use super::Context;

@@ -10,10 +10,10 @@
 //! elections. R22 covers unclean elections, and R23 the delayed removal of fenced brokers from an ISR. The rules
 //! E4 to E6 cover the marks of relaxed partitions, G3 and G4 a stale ELR, and N1 to N5 the comparison of logs.
 
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::elections::{Contest, LogEndReport};
-use engine_metadata::metadata::handovers::Demotion;
-use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
+use engine_metadata::MetadataImage;
+use engine_metadata::elections::{Contest, LogEndReport};
+use engine_metadata::handovers::Demotion;
+use engine_metadata::partitions::{NO_LEADER, PartitionState};
 
 /// Returns true if the ISR has both fenced and unfenced members, which means that the fenced ones are waiting to be
 /// removed.

@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use engine_metadata::metadata::configs::topic_configs::{RegistryOwner, registry_owner};
-use engine_metadata::metadata::cordon::CORDONED_LOG_DIRS;
-use engine_metadata::metadata::image::Topic;
-use engine_metadata::metadata::partitions::PartitionState;
-use engine_metadata::metadata::{MetadataImage, Settings};
+use engine_metadata::configs::topic_configs::{RegistryOwner, registry_owner};
+use engine_metadata::cordon::CORDONED_LOG_DIRS;
+use engine_metadata::image::Topic;
+use engine_metadata::partitions::PartitionState;
+use engine_metadata::{MetadataImage, Settings};
 use engine_runtime::ids::CoordinatorKind;
 use wire::protocol::{ApiError, ErrorCode};
 

@@ -2,7 +2,7 @@
 //!
 //! The unused part of a block is skipped after a restart, so no id is issued twice.
 
-use engine_metadata::metadata::records::MetadataRecord;
+use engine_metadata::records::MetadataRecord;
 use wire::protocol::{ApiError, ErrorCode};
 
 use super::Context;

@@ -5,11 +5,11 @@
 
 use std::collections::BTreeSet;
 
-use engine_metadata::metadata::quotas::{
+use engine_metadata::quotas::{
     CONNECTION_CREATION_RATE, CONSUMER_BYTE_RATE, CONTROLLER_MUTATION_RATE, Entity, EntityType, PRODUCER_BYTE_RATE,
     REQUEST_PERCENTAGE, address,
 };
-use engine_metadata::metadata::records::MetadataRecord;
+use engine_metadata::records::MetadataRecord;
 use wire::protocol::{ApiError, ErrorCode};
 
 use super::Context;

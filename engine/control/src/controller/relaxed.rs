@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use engine_metadata::metadata::configs::effective::always_flushes;
-use engine_metadata::metadata::configs::topic_configs::DURABILITY;
-use engine_metadata::metadata::partitions::PartitionState;
-use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use engine_metadata::configs::effective::always_flushes;
+use engine_metadata::configs::topic_configs::DURABILITY;
+use engine_metadata::partitions::PartitionState;
+use engine_metadata::{MetadataImage, MetadataRecord};
 use engine_runtime::ids::PartitionId;
 
 use super::{Context, ControllerRequest};

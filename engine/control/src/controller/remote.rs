@@ -5,12 +5,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use engine_metadata::metadata::configs::broker_configs::BrokerValues;
-use engine_metadata::metadata::configs::topic_configs::{TopicConfig, is_tiered};
-use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState, UNSAFE_RECOVERY_EPOCH_BUMP};
-use engine_metadata::metadata::remote::{MAX_SAVED_PRODUCER_ID, RemotePointer};
-pub use engine_metadata::metadata::remote::{PointerChange, RemoteChange};
-use engine_metadata::metadata::{MetadataImage, MetadataRecord, is_internal};
+use engine_metadata::configs::broker_configs::BrokerValues;
+use engine_metadata::configs::topic_configs::{TopicConfig, is_tiered};
+use engine_metadata::partitions::{NO_LEADER, PartitionState, UNSAFE_RECOVERY_EPOCH_BUMP};
+use engine_metadata::remote::{MAX_SAVED_PRODUCER_ID, RemotePointer};
+pub use engine_metadata::remote::{PointerChange, RemoteChange};
+use engine_metadata::{MetadataImage, MetadataRecord, is_internal};
 use engine_runtime::ids::PartitionId;
 use engine_runtime::limits::MAX_LOG_END_OFFSET;
 use engine_runtime::link::field::variants;

@@ -5,14 +5,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine_metadata::metadata::acls::{AclBinding, AclFilter};
-use engine_metadata::metadata::brokers::{Broker, Voter};
-use engine_metadata::metadata::degraded::BrokerCondition;
-use engine_metadata::metadata::elections::LogEndReport;
-use engine_metadata::metadata::mirrors::PartitionUpdate;
-use engine_metadata::metadata::partitions::IsrChange;
-use engine_metadata::metadata::scram::Secret;
-use engine_metadata::metadata::tokens::DelegationToken;
+use engine_metadata::acls::{AclBinding, AclFilter};
+use engine_metadata::brokers::{Broker, Voter};
+use engine_metadata::degraded::BrokerCondition;
+use engine_metadata::elections::LogEndReport;
+use engine_metadata::mirrors::PartitionUpdate;
+use engine_metadata::partitions::IsrChange;
+use engine_metadata::scram::Secret;
+use engine_metadata::tokens::DelegationToken;
 use engine_runtime::ids::PartitionId;
 use engine_runtime::link::field::variants;
 use wire::protocol::{ApiError, ErrorCode, Uuid};
@@ -176,7 +176,7 @@ pub enum ControllerRequest {
     InitScram {
         /// The secret from which fake SCRAM salts for unknown users are derived, so that a login attempt does not
         /// reveal whether a user exists. It is stored as
-        /// [`engine_metadata::metadata::image::MetadataImage::scram_secret`] unless the cluster already has one.
+        /// [`engine_metadata::image::MetadataImage::scram_secret`] unless the cluster already has one.
         secret: Secret,
         /// The initial SCRAM user credentials. They are created only if the cluster has none.
         first: Vec<ScramAlteration>,

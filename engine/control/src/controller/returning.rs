@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::brokers::FenceReason;
+use engine_metadata::MetadataImage;
+use engine_metadata::brokers::FenceReason;
 use engine_runtime::io::Instant;
 
 /// The delay for a broker without recent failures.
@@ -79,8 +79,8 @@ impl ReturningBrokers {
 
 #[cfg(test)]
 mod tests {
-    use engine_metadata::metadata::MetadataRecord;
-    use engine_metadata::metadata::brokers::{Broker, BrokerStatus};
+    use engine_metadata::MetadataRecord;
+    use engine_metadata::brokers::{Broker, BrokerStatus};
 
     use super::*;
 

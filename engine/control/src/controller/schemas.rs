@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use engine_metadata::metadata::configs::topic_configs::{REGISTRY_OWNER, RegistryOwner, registry_owner};
-use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use engine_metadata::configs::topic_configs::{REGISTRY_OWNER, RegistryOwner, registry_owner};
+use engine_metadata::{MetadataImage, MetadataRecord};
 use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use super::Context;

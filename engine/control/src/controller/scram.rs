@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use engine_metadata::metadata::records::MetadataRecord;
-use engine_metadata::metadata::scram::{Credentials, ScramCredential, ScramMechanism, Secret};
+use engine_metadata::records::MetadataRecord;
+use engine_metadata::scram::{Credentials, ScramCredential, ScramMechanism, Secret};
 pub use engine_runtime::scram::MIN_ITERATIONS;
 use wire::protocol::{ApiError, ErrorCode};
 

@@ -17,9 +17,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::brokers::FenceReason;
-pub use engine_metadata::metadata::session_timing::SessionTiming;
+use engine_metadata::MetadataImage;
+use engine_metadata::brokers::FenceReason;
+pub use engine_metadata::session_timing::SessionTiming;
 use engine_runtime::io::Instant;
 use wire::protocol::Uuid;
 

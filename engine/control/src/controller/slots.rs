@@ -19,9 +19,9 @@
 
 use std::collections::BTreeMap;
 
-use engine_metadata::metadata::partitions::PartitionState;
-use engine_metadata::metadata::slots::{Role, ShardCounts};
-use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use engine_metadata::partitions::PartitionState;
+use engine_metadata::slots::{Role, ShardCounts};
+use engine_metadata::{MetadataImage, MetadataRecord};
 use wire::protocol::Uuid;
 
 use super::Context;

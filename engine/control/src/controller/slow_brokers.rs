@@ -10,9 +10,9 @@ pub mod report;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use engine_metadata::metadata::brokers::FenceReason;
-use engine_metadata::metadata::degraded::{AUTO_DEGRADE, BrokerCondition, SlowCause};
-use engine_metadata::metadata::{MetadataImage, Settings};
+use engine_metadata::brokers::FenceReason;
+use engine_metadata::degraded::{AUTO_DEGRADE, BrokerCondition, SlowCause};
+use engine_metadata::{MetadataImage, Settings};
 use engine_runtime::io::Instant;
 use engine_runtime::stats::health::SlowBroker;
 use evidence::Evidence;

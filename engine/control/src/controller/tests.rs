@@ -1,17 +1,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use engine_metadata::metadata::acls::{
+use engine_metadata::acls::{
     AclBinding, AclFilter, AclRule, Operation, PatternFilter, PatternType, Permission, ResourcePattern, ResourceType,
 };
-use engine_metadata::metadata::brokers::{Broker, Voter};
-use engine_metadata::metadata::configs::topic_configs::TopicConfig;
-use engine_metadata::metadata::features::{
-    ELIGIBLE_LEADER_REPLICAS_VERSION, METADATA_VERSION, SHARE_VERSION, local_node_info,
-};
-use engine_metadata::metadata::image::Topic;
-use engine_metadata::metadata::partitions::{IsrChange, PartitionState};
-use engine_metadata::metadata::records;
+use engine_metadata::brokers::{Broker, Voter};
+use engine_metadata::configs::topic_configs::TopicConfig;
+use engine_metadata::features::{ELIGIBLE_LEADER_REPLICAS_VERSION, METADATA_VERSION, SHARE_VERSION, local_node_info};
+use engine_metadata::image::Topic;
+use engine_metadata::partitions::{IsrChange, PartitionState};
+use engine_metadata::records;
 use engine_runtime::limits::INTERNAL_PARTITIONS;
 use engine_runtime::version::Version;
 use futures_lite::future::block_on;
@@ -153,7 +151,7 @@ const SUBTRACT: i8 = 3;
 
 #[test]
 fn a_large_topic_is_restored_in_repeatable_steps() {
-    use engine_metadata::metadata::remote::RemotePointer;
+    use engine_metadata::remote::RemotePointer;
     let mut cluster = Cluster::new(&[("remote.log.storage.system.enable", "true")]);
     let id = Uuid([7; 16]);
     let tiered = with_config("remote.storage.enable", "true");

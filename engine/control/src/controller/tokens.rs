@@ -3,8 +3,8 @@
 //!
 //! Invariant: an expired token never becomes valid again.
 
-use engine_metadata::metadata::records::MetadataRecord;
-use engine_metadata::metadata::tokens::{DelegationToken, Tokens};
+use engine_metadata::records::MetadataRecord;
+use engine_metadata::tokens::{DelegationToken, Tokens};
 use engine_runtime::stats::limits::Limit;
 use wire::protocol::{ApiError, ErrorCode};
 

@@ -6,11 +6,11 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine_metadata::metadata::configs::{effective, topic_configs};
-use engine_metadata::metadata::image::Topic;
-use engine_metadata::metadata::min_isr::default_min_isr;
-use engine_metadata::metadata::partitions::PartitionState;
-use engine_metadata::metadata::{MetadataImage, MetadataRecord, random_id};
+use engine_metadata::configs::{effective, topic_configs};
+use engine_metadata::image::Topic;
+use engine_metadata::min_isr::default_min_isr;
+use engine_metadata::partitions::PartitionState;
+use engine_metadata::{MetadataImage, MetadataRecord, random_id};
 use engine_runtime::ids::CoordinatorKind;
 use engine_runtime::limits::INTERNAL_PARTITIONS;
 use engine_runtime::stats::limits::Limit;

@@ -3,9 +3,9 @@
 //!
 //! Error codes match Kafka's `AddVoterHandler` and `RemoveVoterHandler`.
 
-use engine_metadata::metadata::MetadataRecord;
-use engine_metadata::metadata::brokers::Voter;
-use engine_metadata::metadata::operations::Goal;
+use engine_metadata::MetadataRecord;
+use engine_metadata::brokers::Voter;
+use engine_metadata::operations::Goal;
 use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use super::Context;

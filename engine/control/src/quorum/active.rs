@@ -12,9 +12,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine_metadata::metadata::elections::Contest;
-use engine_metadata::metadata::records::encode_all;
-use engine_metadata::metadata::{MetadataDelta, MetadataImage, MetadataRecord, features};
+use engine_metadata::elections::Contest;
+use engine_metadata::records::encode_all;
+use engine_metadata::{MetadataDelta, MetadataImage, MetadataRecord, features};
 use engine_runtime::io::{Instant, Io, YieldBudget};
 use engine_runtime::link::frame::Sender;
 use wire::protocol::{ApiError, ErrorCode};

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine_metadata::metadata::random_id;
+use engine_metadata::random_id;
 use engine_runtime::link::field::fields;
 use wire::protocol::Uuid;
 

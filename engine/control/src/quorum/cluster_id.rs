@@ -9,7 +9,7 @@
 
 use std::collections::BTreeMap;
 
-use engine_metadata::metadata::MetadataImage;
+use engine_metadata::MetadataImage;
 
 use super::bootstrap::{Hello, Identity};
 

@@ -10,8 +10,8 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::operations::{Goal, OperationState, Work};
-use engine_metadata::metadata::{MetadataImage, Settings};
+use engine_metadata::operations::{Goal, OperationState, Work};
+use engine_metadata::{MetadataImage, Settings};
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Io, YieldBudget};
 use engine_runtime::link::peers::Peers;

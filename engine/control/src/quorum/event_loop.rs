@@ -19,7 +19,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::{MetadataImage, MetadataRecord, brokers, features, random_id};
+use engine_metadata::{MetadataImage, MetadataRecord, brokers, features, random_id};
 use engine_runtime::io::{Instant, Io, WarningThrottle};
 use engine_runtime::limits::FILE_CHECK_INTERVAL;
 use engine_runtime::link::connection::{RECONNECT_DELAY, TrafficClass};

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::MetadataImage;
+use engine_metadata::MetadataImage;
 use engine_runtime::io::{Class, Instant, Io};
 use engine_runtime::link::peers::Peers;
 use engine_runtime::stats::health::NEGLIGIBLE_DELAY;

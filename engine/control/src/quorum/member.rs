@@ -17,8 +17,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine_metadata::metadata::brokers::Broker;
-use engine_metadata::metadata::{MetadataDelta, MetadataImage, MetadataRecord, NewImage, Settings, random_id};
+use engine_metadata::brokers::Broker;
+use engine_metadata::{MetadataDelta, MetadataImage, MetadataRecord, NewImage, Settings, random_id};
 use engine_runtime::io::local::{self, Notify};
 use engine_runtime::io::{Class, Instant, Io, LocalFuture, Stream};
 use engine_runtime::link::connection::{ANY_NODE, Greeting, Handover, TrafficClass};

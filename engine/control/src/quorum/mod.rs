@@ -26,9 +26,9 @@ pub mod unsafe_recovery;
 mod voter;
 
 use bytes::{Bytes, BytesMut};
-use engine_metadata::metadata::features::CORELOG_VERSION;
-use engine_metadata::metadata::records::RecordError;
-use engine_metadata::metadata::{MetadataImage, MetadataRecord, Settings};
+use engine_metadata::features::CORELOG_VERSION;
+use engine_metadata::records::RecordError;
+use engine_metadata::{MetadataImage, MetadataRecord, Settings};
 use engine_runtime::version::{NodeTooOld, Version};
 use thiserror::Error;
 

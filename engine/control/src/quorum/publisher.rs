@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::brokers::Voter;
+use engine_metadata::MetadataImage;
+use engine_metadata::brokers::Voter;
 use engine_runtime::io::{Instant, Io};
 use engine_runtime::link::connection::TrafficClass;
 use engine_runtime::link::frame::Sender;

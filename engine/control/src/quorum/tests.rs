@@ -7,7 +7,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::brokers::Broker;
+use engine_metadata::brokers::Broker;
 use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
 use engine_runtime::io::{Class, Io};
 use engine_runtime::link::{golden, samples};

@@ -4,12 +4,12 @@
 use std::io;
 use std::path::Path;
 
-use engine_metadata::metadata::brokers::{Broker, BrokerStatus, FenceReason, Voter};
-use engine_metadata::metadata::configs::topic_configs::is_tiered;
-use engine_metadata::metadata::elections::Contest;
-use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState, UNSAFE_RECOVERY_EPOCH_BUMP};
-use engine_metadata::metadata::remote::RemotePointer;
-use engine_metadata::metadata::{MetadataImage, MetadataRecord, random_id};
+use engine_metadata::brokers::{Broker, BrokerStatus, FenceReason, Voter};
+use engine_metadata::configs::topic_configs::is_tiered;
+use engine_metadata::elections::Contest;
+use engine_metadata::partitions::{NO_LEADER, PartitionState, UNSAFE_RECOVERY_EPOCH_BUMP};
+use engine_metadata::remote::RemotePointer;
+use engine_metadata::{MetadataImage, MetadataRecord, random_id};
 use engine_runtime::io::{Io, LocalFuture};
 use wire::protocol::Uuid;
 

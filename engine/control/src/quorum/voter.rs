@@ -18,7 +18,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine_metadata::metadata::MetadataImage;
+use engine_metadata::MetadataImage;
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Class, Instant, Io};
 use engine_runtime::link::field::{Decoder, Encoder, Field};

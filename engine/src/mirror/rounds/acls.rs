@@ -8,11 +8,11 @@ use engine_client::error::check;
 use engine_control::controller::acls::check_host;
 use engine_control::controller::migration;
 use engine_control::controller::mirrors::{MirrorChange, Term};
-use engine_metadata::metadata::acls::{
+use engine_metadata::acls::{
     AclBinding, AclRule, Defect, Operation, PatternType, Permission, ResourcePattern, ResourceType,
 };
-use engine_metadata::metadata::mirrors::WriteDenial;
-use engine_metadata::metadata::{MetadataImage, features};
+use engine_metadata::mirrors::WriteDenial;
+use engine_metadata::{MetadataImage, features};
 use engine_runtime::io::YieldBudget;
 use engine_runtime::version::Version;
 use wire::protocol::ErrorCode;

@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::mirrors::Phase;
+use engine_metadata::MetadataImage;
+use engine_metadata::mirrors::Phase;
 use engine_storage::log::PartitionId;
 use wire::protocol::Uuid;
 

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context, Error, Result, bail};
 use engine_client::error::check;
-use engine_metadata::metadata::MetadataImage;
+use engine_metadata::MetadataImage;
 use engine_storage::log::PartitionId;
 use wire::protocol::{ErrorCode, Uuid};
 

@@ -6,10 +6,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::configs::effective::TopicConfigResolver;
-use engine_metadata::metadata::configs::topic_configs::is_read_only;
-use engine_metadata::metadata::mirrors::{MirroredTopic, Phase, StopReason};
+use engine_metadata::MetadataImage;
+use engine_metadata::configs::effective::TopicConfigResolver;
+use engine_metadata::configs::topic_configs::is_read_only;
+use engine_metadata::mirrors::{MirroredTopic, Phase, StopReason};
 use engine_runtime::io::{Instant, YieldBudget};
 use engine_runtime::memory::Loan;
 use engine_storage::log::PartitionId;

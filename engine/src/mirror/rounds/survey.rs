@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use engine_client::metadata::{EARLIEST, LATEST};
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::mirrors::StopReason;
+use engine_metadata::MetadataImage;
+use engine_metadata::mirrors::StopReason;
 use engine_runtime::io::{Instant, YieldBudget};
 use engine_storage::log::PartitionId;
 use engine_storage::shard::message::MirrorProgress;

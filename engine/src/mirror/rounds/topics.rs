@@ -7,7 +7,7 @@ use anyhow::{Context, Result};
 use engine_client::error::check;
 use engine_control::controller::mirrors::{MirrorChange, SourceTopic, Term};
 use engine_control::controller::topics::MAX_PARTITIONS_PER_REQUEST;
-use engine_metadata::metadata::mirrors::{Mirror, Phase, StopReason, is_copied_config};
+use engine_metadata::mirrors::{Mirror, Phase, StopReason, is_copied_config};
 use engine_runtime::io::YieldBudget;
 
 use super::brokers::SourceBrokers;

@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine_coordinator::coordinator::group::baselines::Baseline;
-use engine_coordinator::coordinator::group::positions::{GroupPositions, Position};
-use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
-use engine_coordinator::coordinator::share_state::SharePartitionKey;
-use engine_coordinator::coordinator::{self, CoordinatorKind};
-use engine_metadata::metadata::MetadataImage;
+use engine_coordinator::CoordinatorKind;
+use engine_coordinator::group::baselines::Baseline;
+use engine_coordinator::group::positions::{GroupPositions, Position};
+use engine_coordinator::group::{GroupReply, GroupRequest};
+use engine_coordinator::share_state::SharePartitionKey;
+use engine_metadata::MetadataImage;
 use engine_storage::shard::message::{LagOrigin, PartitionId, PartitionLag};
 use serde::{Deserialize, Serialize};
 use wire::protocol::ErrorCode;
@@ -118,7 +118,7 @@ pub(in crate::node) fn request_positions(
     core: &Core,
     group: &str,
 ) -> impl Future<Output = Result<Result<GroupPositions, ErrorCode>, Stopping>> + use<> {
-    let request = coordinator::Request::Group(GroupRequest::Positions(group.to_owned()));
+    let request = engine_coordinator::Request::Group(GroupRequest::Positions(group.to_owned()));
     let at = coordinators::partition(core, CoordinatorKind::Group, group);
     let pending = at.map(|at| coordinators::send_to_partition(core, at, request));
     async move {
@@ -127,8 +127,8 @@ pub(in crate::node) fn request_positions(
             Err(error) => error.into(),
         };
         Ok(match reply {
-            coordinator::Reply::Group(GroupReply::Positions(found)) => found.ok_or(ErrorCode::GroupIdNotFound),
-            coordinator::Reply::Rejected(error) => Err(error),
+            engine_coordinator::Reply::Group(GroupReply::Positions(found)) => found.ok_or(ErrorCode::GroupIdNotFound),
+            engine_coordinator::Reply::Rejected(error) => Err(error),
             other => unreachable!("unexpected reply to a request for a group's positions: {other:?}"),
         })
     }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
-use engine_coordinator::coordinator::{self, CoordinatorKind};
+use engine_coordinator::CoordinatorKind;
+use engine_coordinator::group::{GroupReply, GroupRequest};
 use engine_runtime::io::store::{StoreError, StoreErrorKind};
 use engine_runtime::io::{WarningThrottle, YieldBudget};
 use engine_runtime::stats::{RemoteFailure, RemoteTask};
@@ -328,9 +328,9 @@ impl Backups {
     async fn offsets(&self, id: PartitionId) -> Result<Option<SavedOffsets>, ApiError> {
         let core = &self.admin.core;
         let send = async |request| {
-            let request = Request::Coordinate(id, coordinator::Request::Group(request));
+            let request = Request::Coordinate(id, engine_coordinator::Request::Group(request));
             match core.request(core.shard_of(id), request).await.ok_or_else(stopping)? {
-                Reply::Coordinate(coordinator::Reply::Group(reply)) => Ok::<_, ApiError>(Some(reply)),
+                Reply::Coordinate(engine_coordinator::Reply::Group(reply)) => Ok::<_, ApiError>(Some(reply)),
                 _ => Ok(None),
             }
         };

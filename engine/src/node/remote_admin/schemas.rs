@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use engine_metadata::metadata::configs::topic_configs::{REGISTRY_OWNER, RegistryOwner, registry_owner};
+use engine_metadata::configs::topic_configs::{REGISTRY_OWNER, RegistryOwner, registry_owner};
 use engine_runtime::io::{BYTES_PER_COST, YieldBudget};
 use engine_storage::remote::backup::{self, SavedSchemas};
 use serde::{Deserialize, Serialize};

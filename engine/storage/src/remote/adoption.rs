@@ -3,7 +3,7 @@
 //! The copy gets a sequence number far above all others, so that no former leader's sweep can delete it.
 
 use bytes::Bytes;
-use engine_metadata::metadata::remote::{ObjectSummary, RemotePointer};
+use engine_metadata::remote::{ObjectSummary, RemotePointer};
 use engine_runtime::io::LocalFuture;
 use engine_runtime::io::store::{StoreError, StoreErrorKind};
 

@@ -15,9 +15,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use engine_metadata::metadata::configs::topic_configs::is_tiered;
-use engine_metadata::metadata::remote::MAX_SAVED_PRODUCER_ID;
-use engine_metadata::metadata::{MetadataImage, Settings, is_internal};
+use engine_metadata::configs::topic_configs::is_tiered;
+use engine_metadata::remote::MAX_SAVED_PRODUCER_ID;
+use engine_metadata::{MetadataImage, Settings, is_internal};
 use engine_runtime::io::YieldBudget;
 use engine_runtime::io::store::StoreError;
 use serde::de::DeserializeOwned;

@@ -10,7 +10,7 @@ use std::ops::Deref;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::remote::RemotePointer;
+use engine_metadata::remote::RemotePointer;
 use engine_runtime::io::LocalFuture;
 use engine_runtime::io::store::{StoreError, StoreErrorKind};
 use engine_runtime::memory::{MemoryBudget, Permit};

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use engine_metadata::metadata::remote::{ObjectSummary, RemotePointer};
+use engine_metadata::remote::{ObjectSummary, RemotePointer};
 use engine_runtime::io::store::StoreError;
 use engine_runtime::limits::is_plausible_count;
 use engine_runtime::version::FORMAT;

@@ -1,7 +1,7 @@
 //! Orders the versions of what clusters have saved in a store.
 
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::remote::RESTORE_PRODUCER_ID_GAP;
+use engine_metadata::MetadataImage;
+use engine_metadata::remote::RESTORE_PRODUCER_ID_GAP;
 use serde::{Deserialize, Serialize};
 
 /// A point in the history of the metadata, over all clusters that have used a store. It orders backups and manifests

@@ -19,7 +19,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine_metadata::metadata::remote::RemotePointer;
+use engine_metadata::remote::RemotePointer;
 use engine_runtime::io::local::{FifoLock, Notify};
 use engine_runtime::io::store::{StoreError, StoreErrorKind};
 use engine_runtime::io::{Class, Instant, LocalFuture};

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use engine_metadata::metadata::configs::broker_configs::BrokerValues;
-use engine_metadata::metadata::configs::topic_configs::{RETENTION_TIME, TopicConfig, is_tiered};
-use engine_metadata::metadata::remote::ObjectSummary;
+use engine_metadata::configs::broker_configs::BrokerValues;
+use engine_metadata::configs::topic_configs::{RETENTION_TIME, TopicConfig, is_tiered};
+use engine_metadata::remote::ObjectSummary;
 use serde::{Deserialize, Serialize};
 
 use super::validation::{Checked, require};
@@ -160,7 +160,7 @@ pub fn as_unit(object: ObjectSummary) -> RetentionUnit {
 
 #[cfg(test)]
 mod tests {
-    use engine_metadata::metadata::configs::topic_configs;
+    use engine_metadata::configs::topic_configs;
 
     use super::*;
 

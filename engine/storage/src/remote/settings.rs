@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use engine_metadata::metadata::MetadataRecord;
-use engine_metadata::metadata::acls::AclBinding;
-use engine_metadata::metadata::configs::broker_configs::{self, UpdateMode};
-use engine_metadata::metadata::configs::resource_configs::{self, ResourceKind};
-use engine_metadata::metadata::quotas::CONNECTION_CREATION_RATE;
-use engine_metadata::metadata::records::encode_all;
+use engine_metadata::MetadataRecord;
+use engine_metadata::acls::AclBinding;
+use engine_metadata::configs::broker_configs::{self, UpdateMode};
+use engine_metadata::configs::resource_configs::{self, ResourceKind};
+use engine_metadata::quotas::CONNECTION_CREATION_RATE;
+use engine_metadata::records::encode_all;
 use serde::{Deserialize, Serialize};
 use wire::protocol::decoder::MAX_STRING_BYTES;
 
@@ -159,7 +159,7 @@ pub fn describe(record: &MetadataRecord) -> String {
 
 #[cfg(test)]
 mod tests {
-    use engine_metadata::metadata::configs::broker_configs::{BROKER_CONFIGS, INTERNAL_CONFIGS};
+    use engine_metadata::configs::broker_configs::{BROKER_CONFIGS, INTERNAL_CONFIGS};
 
     use super::*;
 

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use engine_metadata::metadata::configs::MAX_VALUE_BYTES;
+use engine_metadata::configs::MAX_VALUE_BYTES;
 use engine_runtime::io::store::{StoreError, StoreErrorKind};
 use serde::de::DeserializeOwned;
 

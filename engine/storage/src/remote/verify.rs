@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use engine_metadata::metadata::remote::RemotePointer;
+use engine_metadata::remote::RemotePointer;
 use engine_runtime::io::LocalFuture;
 use engine_runtime::io::store::{StoreError, StoreErrorKind};
 use serde::{Deserialize, Serialize};

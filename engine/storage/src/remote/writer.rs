@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use bytes::Bytes;
-use engine_metadata::metadata::remote::RemotePointer;
+use engine_metadata::remote::RemotePointer;
 use engine_runtime::io::store::{StoreError, StoreErrorKind};
 use engine_runtime::io::{Class, local};
 use wire::record::batches;

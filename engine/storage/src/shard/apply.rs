@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine_metadata::metadata::configs::effective::TopicConfigResolver;
-use engine_metadata::metadata::configs::topic_configs::{TopicConfig, is_tiered};
-use engine_metadata::metadata::image::Topic;
-use engine_metadata::metadata::partitions::NO_EPOCH;
-use engine_metadata::metadata::{MetadataDelta, MetadataImage};
+use engine_metadata::configs::effective::TopicConfigResolver;
+use engine_metadata::configs::topic_configs::{TopicConfig, is_tiered};
+use engine_metadata::image::Topic;
+use engine_metadata::partitions::NO_EPOCH;
+use engine_metadata::{MetadataDelta, MetadataImage};
 use engine_runtime::io::{Class, YieldBudget};
 use engine_runtime::limits::{PARTITION_BYTES, PARTITION_RECORD_BYTES, TOPIC_NAME_COPIES};
 use wire::protocol::{ErrorCode, Uuid};

@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use clock::SteadyClock;
 use engine_coordinator::fetching::watch::Marks;
-use engine_metadata::metadata::partitions::PartitionState;
-use engine_metadata::metadata::{MetadataImage, Settings};
+use engine_metadata::partitions::PartitionState;
+use engine_metadata::{MetadataImage, Settings};
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Instant, Io, YieldBudget};
 use engine_runtime::memory::{CachePool, MemoryBudget};

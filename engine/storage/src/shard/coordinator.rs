@@ -1,7 +1,7 @@
 //! Runs the group, transaction and share coordinators on one CPU core.
 //!
 //! There is one coordinator for each internal topic partition led here. It is a state machine (see
-//! [`engine_coordinator::coordinator`]), loaded from the partition's log. A single task passes events, such as requests
+//! [`engine_coordinator`]), loaded from the partition's log. A single task passes events, such as requests
 //! and timer ticks, to the coordinators and appends the records that they produce. Requests are processed in arrival
 //! order, unless [`admission`] control postpones them. This module does not interpret requests.
 //!
@@ -26,15 +26,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use admission::{RegexLookups, WaitQueue};
-use engine_coordinator::coordinator::group::config::GroupConfig;
-use engine_coordinator::coordinator::group::positions::GroupPositions;
-use engine_coordinator::coordinator::share_state::ShareConfig;
-use engine_coordinator::coordinator::transaction::TransactionConfig;
-use engine_coordinator::coordinator::{
-    self, Context, CoordinatorKind, Markers, Producer, Record, StateMachine, Step, Ticket, Topics,
-};
-use engine_metadata::metadata::configs::broker_configs::BrokerValues;
-use engine_metadata::metadata::{MetadataDelta, MetadataImage};
+use engine_coordinator::group::config::GroupConfig;
+use engine_coordinator::group::positions::GroupPositions;
+use engine_coordinator::share_state::ShareConfig;
+use engine_coordinator::transaction::TransactionConfig;
+use engine_coordinator::{Context, CoordinatorKind, Markers, Producer, Record, StateMachine, Step, Ticket, Topics};
+use engine_metadata::configs::broker_configs::BrokerValues;
+use engine_metadata::{MetadataDelta, MetadataImage};
 use engine_runtime::io::local::{self, Notify};
 use engine_runtime::io::{Class, Instant};
 use engine_runtime::limits::COORDINATOR_BATCH_BYTES;
@@ -135,7 +133,7 @@ pub struct Coordinators {
 /// A request queued for the coordinator of one partition.
 struct QueuedRequest {
     id: PartitionId,
-    request: Box<coordinator::Request>,
+    request: Box<engine_coordinator::Request>,
     transaction: Option<InTransaction>,
     reply: ReplyTo,
     /// Dropped when the coordinator has handled the request; see [`Coordinators::submit`].
@@ -148,7 +146,7 @@ struct QueuedRequest {
 }
 
 impl QueuedRequest {
-    fn new(id: PartitionId, request: coordinator::Request, reply: ReplyTo) -> QueuedRequest {
+    fn new(id: PartitionId, request: engine_coordinator::Request, reply: ReplyTo) -> QueuedRequest {
         QueuedRequest {
             id,
             request: Box::new(request),
@@ -178,7 +176,7 @@ pub(super) type InTransaction = (Producer, Option<VerificationGuard>);
 
 /// A coordinator's response or follow-up action, held back until the records that it depends on are committed.
 enum DeferredOutput {
-    Response(ReplyTo, coordinator::Reply),
+    Response(ReplyTo, engine_coordinator::Reply),
     Markers(Markers),
     FirstNeeded(i64),
 }
@@ -274,7 +272,7 @@ impl Coordinators {
     pub(super) fn request(
         &self,
         id: PartitionId,
-        request: coordinator::Request,
+        request: engine_coordinator::Request,
         transaction: Option<InTransaction>,
         reply: ReplyTo,
     ) {
@@ -283,7 +281,7 @@ impl Coordinators {
 
     /// Queues a request for the coordinator of partition `id`, and waits until the coordinator has handled and freed
     /// it. The reply can follow much later.
-    pub async fn submit(&self, id: PartitionId, request: coordinator::Request, reply: ReplyTo) {
+    pub async fn submit(&self, id: PartitionId, request: engine_coordinator::Request, reply: ReplyTo) {
         let (receipt, handled) = local::oneshot();
         self.push(Input::Request(QueuedRequest { receipt: Some(receipt), ..QueuedRequest::new(id, request, reply) }));
         handled.await;
@@ -442,11 +440,11 @@ impl Coordinators {
 }
 
 /// Builds the coordinator configuration from the Kafka broker configs.
-fn config_of(values: &BrokerValues<'_>, snapshot_after_bytes: u64) -> coordinator::Config {
+fn config_of(values: &BrokerValues<'_>, snapshot_after_bytes: u64) -> engine_coordinator::Config {
     let group = GroupConfig::new(|name| values.number(name), |name| values.text(name).unwrap_or_default().to_owned());
     let transaction = TransactionConfig::new(|name| values.number(name));
     let share = ShareConfig::new(|name| values.number(name));
-    coordinator::Config { snapshot_after_bytes, group, transaction, share }
+    engine_coordinator::Config { snapshot_after_bytes, group, transaction, share }
 }
 
 /// Returns the memory budget category that a coordinator of this kind is charged to.
@@ -588,7 +586,7 @@ impl Coordinators {
                 };
                 self.run_step(id, Some((ticket, reply)), transaction, has_space, action).await;
                 if let Some(request) = continuation {
-                    self.continue_request(id, ticket, coordinator::Request::Group(request));
+                    self.continue_request(id, ticket, engine_coordinator::Request::Group(request));
                 }
             }
             // Wait for the load to finish: it may restore state of a topic that has just been deleted.
@@ -621,7 +619,7 @@ impl Coordinators {
 
     /// Queues the remainder of the request `ticket` ahead of all other inputs, so that no request sees it half done.
     /// Does nothing if the request has failed meanwhile.
-    fn continue_request(&self, id: PartitionId, ticket: Ticket, request: coordinator::Request) {
+    fn continue_request(&self, id: PartitionId, ticket: Ticket, request: engine_coordinator::Request) {
         let Some(reply) = self.slots.borrow_mut().get_mut(&id).and_then(|slot| slot.tickets.remove(&ticket)) else {
             return;
         };

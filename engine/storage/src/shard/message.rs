@@ -13,13 +13,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine_coordinator::coordinator;
 use engine_coordinator::fetching::Observation;
 use engine_coordinator::fetching::Placeholders;
 use engine_coordinator::fetching::watch::{Marks, Slot, Watch};
 pub use engine_coordinator::sharing::partition::{Acknowledgement, AcquireMode, Acquired, RENEW, Span};
-use engine_metadata::metadata::{MetadataDelta, MetadataImage};
-pub use engine_replication::replication::message::StopStep;
+use engine_metadata::{MetadataDelta, MetadataImage};
+pub use engine_replication::message::StopStep;
 use engine_runtime::io::Instant;
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
@@ -63,12 +62,17 @@ pub enum Request {
     /// Appends a batch that a broker has built. Completes when all in-sync replicas have it on stable storage.
     Append(PartitionId, Bytes),
     /// Passes a request to the coordinator of the given internal topic partition.
-    Coordinate(PartitionId, coordinator::Request),
+    Coordinate(PartitionId, engine_coordinator::Request),
     /// Passes a request to the coordinator of the given internal topic partition, as part of a producer's transaction.
     /// The records that the coordinator writes belong to that transaction.
     ///
     /// The verification guard (KIP-890) is required if they are the transaction's first records in that partition.
-    CoordinateInTransaction(PartitionId, coordinator::Request, coordinator::Producer, Option<VerificationGuard>),
+    CoordinateInTransaction(
+        PartitionId,
+        engine_coordinator::Request,
+        engine_coordinator::Producer,
+        Option<VerificationGuard>,
+    ),
     /// Drops the cached state of these share partitions, because their persisted state was changed elsewhere.
     ShareInvalidate(SharePartitionIds),
     /// Asks the leader to make the disk space of these logs free without losing a record, for a replica that is near
@@ -113,7 +117,7 @@ pub enum Reply {
     /// `NONE` if the batch is committed.
     Append(ErrorCode),
     /// The coordinator's response.
-    Coordinate(coordinator::Reply),
+    Coordinate(engine_coordinator::Reply),
     /// The share partitions were dropped and will be reloaded on next use.
     ShareInvalidate,
     /// For each partition, the offset below which its replicas will be able to free their segments. `None` if this

@@ -36,10 +36,10 @@ pub(crate) use appends::{AppendOutcome, CommitTarget};
 pub(crate) use batch_rules::{BatchRules, PartitionName};
 pub(super) use batch_rules::{is_compressed, topic_rules};
 use data_dirs::DirAssignment;
-use engine_metadata::metadata::configs::topic_configs::TopicConfig;
-use engine_metadata::metadata::image::Topic;
-use engine_metadata::metadata::is_internal;
-use engine_metadata::metadata::mirrors::Seal;
+use engine_metadata::configs::topic_configs::TopicConfig;
+use engine_metadata::image::Topic;
+use engine_metadata::is_internal;
+use engine_metadata::mirrors::Seal;
 use engine_runtime::io::Instant;
 use leader_state::LeaderState;
 use metrics::SampleState;
@@ -124,7 +124,7 @@ impl Partition {
         self.rules.max_message_bytes
     }
 
-    /// Applies the topic's effective configs, and the result of [`engine_metadata::metadata::mirrors::Mirrors::seal`].
+    /// Applies the topic's effective configs, and the result of [`engine_metadata::mirrors::Mirrors::seal`].
     pub(crate) fn apply(&mut self, config: &TopicConfig, seal: Option<Option<Seal>>) {
         self.rules = topic_rules(config);
         self.is_registry = config.is_registry;

@@ -1,7 +1,7 @@
 //! The replication service, which connects a shard's partitions to the replication protocol: leadership, the high
 //! watermark and ISR changes.
 //!
-//! [`engine_replication::replication`] makes the decisions; this module applies them to partitions, clients and coordinators. The
+//! [`engine_replication`] makes the decisions; this module applies them to partitions, clients and coordinators. The
 //! state of each replica is in `partition::replica_state`, because the partition reads it.
 //!
 //! [`Replication`] is the entry point, and exists only in a cluster. `Replication::new` builds its parts in dependency
@@ -34,11 +34,11 @@ use config::ReplicationConfig;
 use dependencies::Dependencies;
 pub use dialer::Dialer;
 use disk_watcher::DiskWatcher;
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::elections::LogEndReport;
-use engine_metadata::metadata::partitions::{IsrChange, PartitionState};
-use engine_replication::replication::ReplicationTimeouts;
-use engine_replication::replication::message::StopStep;
+use engine_metadata::MetadataImage;
+use engine_metadata::elections::LogEndReport;
+use engine_metadata::partitions::{IsrChange, PartitionState};
+use engine_replication::ReplicationTimeouts;
+use engine_replication::message::StopStep;
 use engine_runtime::io::local::Receiver;
 use engine_runtime::io::{Class, Instant, Io, LocalFuture, Stream};
 use engine_runtime::link::connection::ShardPeer;

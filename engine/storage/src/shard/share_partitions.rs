@@ -25,9 +25,9 @@ use std::time::Duration;
 
 use engine_coordinator::fetching::watch::WatchList;
 use engine_coordinator::sharing::partition::{SharePartition, SharePartitionConfig};
-use engine_metadata::metadata::configs::resource_configs::{self, ResourceKind};
-use engine_metadata::metadata::dead_letters::DeadLetterQueue;
-use engine_metadata::metadata::features;
+use engine_metadata::configs::resource_configs::{self, ResourceKind};
+use engine_metadata::dead_letters::DeadLetterQueue;
+use engine_metadata::features;
 use engine_runtime::io::Instant;
 use engine_runtime::io::local::Notify;
 use engine_runtime::limits::{MAX_SHARE_RANGES, SHARE_EVICTION_INTERVAL, SHARE_IDLE_TIMEOUT, SHARE_LOAD_RETRY_DELAY};

@@ -2,9 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::partitions::PartitionState;
-use engine_replication::replication::Replica;
+use engine_metadata::MetadataImage;
+use engine_metadata::partitions::PartitionState;
+use engine_replication::Replica;
 
 use super::broker::Broker;
 use super::disk::Log;

@@ -1,6 +1,6 @@
 //! The state of a test broker that survives a restart.
 
-use engine_replication::replication::{LogView, StoredWatermark};
+use engine_replication::{LogView, StoredWatermark};
 use engine_storage::log::{CompactionBounds, LeaderEpochs};
 use wire::protocol::Uuid;
 

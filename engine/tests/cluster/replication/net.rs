@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use engine_control::controller::brokers::Registration;
 use engine_control::controller::sessions::Heartbeat;
-use engine_metadata::metadata::partitions::IsrChange;
-use engine_metadata::metadata::{MetadataImage, random_id};
-use engine_replication::replication::message::Message;
+use engine_metadata::partitions::IsrChange;
+use engine_metadata::{MetadataImage, random_id};
+use engine_replication::message::Message;
 use engine_runtime::io::Instant;
 use engine_runtime::link::frame::Sender;
 use engine_storage::log::PartitionId;

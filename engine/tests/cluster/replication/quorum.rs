@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use engine_control::controller::sessions::{Admission, SessionTiming, Sessions};
 use engine_control::controller::{Controller, ControllerReply, ControllerRequest, Decision, MetadataLimits};
-use engine_metadata::metadata::records::encode_all;
-use engine_metadata::metadata::{MetadataImage, MetadataRecord, Settings};
+use engine_metadata::records::encode_all;
+use engine_metadata::{MetadataImage, MetadataRecord, Settings};
 use engine_runtime::io::Instant;
 use engine_runtime::io::YieldBudget;
 use futures_lite::future::block_on;

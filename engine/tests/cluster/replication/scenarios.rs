@@ -3,9 +3,9 @@
 use engine_control::controller::ControllerRequest;
 use engine_control::controller::brokers::{Fencing, Registration};
 use engine_control::controller::elections::ElectionType;
-use engine_metadata::metadata::brokers::{Broker, FenceReason};
-use engine_metadata::metadata::partitions::NO_LEADER;
-use engine_replication::replication::StoredWatermark;
+use engine_metadata::brokers::{Broker, FenceReason};
+use engine_metadata::partitions::NO_LEADER;
+use engine_replication::StoredWatermark;
 use wire::protocol::Uuid;
 
 use super::broker::TIMEOUTS;

@@ -3,8 +3,8 @@
 use engine_control::controller::brokers::Fencing;
 use engine_control::controller::elections::ElectionType;
 use engine_control::controller::{ControllerReply, ControllerRequest};
-use engine_metadata::metadata::brokers::FenceReason;
-use engine_metadata::metadata::partitions::NO_LEADER;
+use engine_metadata::brokers::FenceReason;
+use engine_metadata::partitions::NO_LEADER;
 
 use super::net::Content;
 use super::scenarios::FOREVER;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use engine::node::{BypassPolicy, Core, NodeConfig};
 use engine_control::controller::{ControllerRequest, NewTopic};
-use engine_metadata::metadata::Settings;
+use engine_metadata::Settings;
 use engine_runtime::io::buffer::Buffer;
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::sim::store::SimStore;

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 use engine::node::Accepted;
-use engine_metadata::metadata::brokers::EndpointType;
+use engine_metadata::brokers::EndpointType;
 use engine_runtime::io::Stream;
 use engine_runtime::link::connection::{LINK_TIMEOUT, with_timeout};
 

@@ -1,9 +1,9 @@
 //! Authorization checks for request handlers. A handler calls [`authorize`] before it acts on a resource or reveals
 //! anything about it.
 
-use engine_coordinator::coordinator::group::VisibleTopics;
-use engine_metadata::metadata::acls::{ResourceType, Subject};
-use engine_metadata::metadata::image::MetadataImage;
+use engine_coordinator::group::VisibleTopics;
+use engine_metadata::acls::{ResourceType, Subject};
+use engine_metadata::image::MetadataImage;
 use engine_runtime::io::YieldBudget;
 use serde_json::json;
 use wire::protocol::ErrorCode;

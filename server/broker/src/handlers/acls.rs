@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use engine_control::controller::acls::MAX_DELETED_BYTES;
 use engine_control::controller::{ControllerReply, ControllerRequest};
-use engine_metadata::metadata::acls::{
+use engine_metadata::acls::{
     AclBinding, AclFilter, AclRule, PatternFilter, PatternType, Permission, ResourcePattern, ResourceType,
 };
 use engine_runtime::io::YieldBudget;

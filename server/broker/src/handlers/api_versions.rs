@@ -1,8 +1,8 @@
 //! The ApiVersions handler, and the handlers that reject SASL requests sent outside an authentication exchange.
 
-use engine_metadata::metadata::brokers::EndpointType;
-use engine_metadata::metadata::features::{self, CORELOG_VERSION, FEATURES, Feature};
-use engine_metadata::metadata::image::MetadataImage;
+use engine_metadata::brokers::EndpointType;
+use engine_metadata::features::{self, CORELOG_VERSION, FEATURES, Feature};
+use engine_metadata::image::MetadataImage;
 use engine_runtime::version::Version;
 use wire::protocol::messages::api_versions::{
     ApiVersion, ApiVersionsRequest, ApiVersionsResponse, FinalizedFeatureKey, SupportedFeatureKey,

@@ -11,9 +11,9 @@ use std::iter::once;
 
 use engine::node::coordinators::{self, Stopping};
 use engine_control::controller::{ConfigResource, ControllerReply, ControllerRequest};
-use engine_coordinator::coordinator::CoordinatorKind;
-use engine_metadata::metadata::acls::AclBinding;
-use engine_metadata::metadata::configs::broker_configs;
+use engine_coordinator::CoordinatorKind;
+use engine_metadata::acls::AclBinding;
+use engine_metadata::configs::broker_configs;
 use serde_json::{Value, json};
 use wire::protocol::{ApiError, ErrorCode};
 

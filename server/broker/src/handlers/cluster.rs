@@ -8,8 +8,8 @@ use std::time::Duration;
 use engine_control::controller::elections::{self, ElectionType, Reassignment};
 use engine_control::controller::features::FeatureUpdate;
 use engine_control::controller::{ControllerReply, ControllerRequest};
-use engine_metadata::metadata::image::MetadataImage;
-use engine_metadata::metadata::partitions::NO_LEADER;
+use engine_metadata::image::MetadataImage;
+use engine_metadata::partitions::NO_LEADER;
 use engine_runtime::io::{Instant, YieldBudget};
 use wire::protocol::messages::alter_partition_reassignments::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, ReassignablePartitionResponse,

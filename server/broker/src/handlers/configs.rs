@@ -7,9 +7,9 @@ use engine_control::controller::alter::MAX_EDITED_BYTES;
 use engine_control::controller::describe::{ConfigEntry, describe as describe_resource};
 use engine_control::controller::request::{ConfigChange, ConfigResource};
 use engine_control::controller::{ControllerReply, ControllerRequest};
-use engine_metadata::metadata::configs::broker_configs::listener_prefix;
-use engine_metadata::metadata::configs::{MAX_VALUE_BYTES, config_docs};
-use engine_metadata::metadata::image::MetadataImage;
+use engine_metadata::configs::broker_configs::listener_prefix;
+use engine_metadata::configs::{MAX_VALUE_BYTES, config_docs};
+use engine_metadata::image::MetadataImage;
 use engine_runtime::io::{BYTES_COPIED_PER_COST, YieldBudget};
 use wire::protocol::messages::describe_configs::{
     DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult, DescribeConfigsResponse,

@@ -2,9 +2,9 @@
 
 use std::rc::Rc;
 
-use engine_coordinator::coordinator::Reply;
-use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
-use engine_metadata::metadata::features;
+use engine_coordinator::Reply;
+use engine_coordinator::group::{GroupReply, GroupRequest};
+use engine_metadata::features;
 use wire::protocol::messages::consumer_group_describe::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, DescribedGroup,
 };

@@ -6,8 +6,8 @@
 use std::rc::Rc;
 
 use engine::node;
-use engine_coordinator::coordinator::CoordinatorKind;
-use engine_coordinator::coordinator::share_state::SharePartitionKey;
+use engine_coordinator::CoordinatorKind;
+use engine_coordinator::share_state::SharePartitionKey;
 use engine_runtime::io::YieldBudget;
 use wire::protocol::messages::find_coordinator::{Coordinator, FindCoordinatorRequest, FindCoordinatorResponse};
 use wire::protocol::{ErrorCode, Str};

@@ -21,7 +21,7 @@ use engine_coordinator::fetching::{
     self as fetch_session, Fetch, FetchEntry, FetchParams, FetchResultSummary, FetchSessionRequest, Finished,
     NO_SESSION, PartitionKey, PartitionOffsets, Placeholders, ReadMode, TopicKey,
 };
-use engine_metadata::metadata::image::{LocalImage, MetadataImage};
+use engine_metadata::image::{LocalImage, MetadataImage};
 use engine_runtime::io::{Instant, YieldBudget};
 use engine_storage::shard::message::{PartitionId, Parts, Read, ReadFrom, ReadPart, Reply, Request, Watcher};
 use smallvec::SmallVec;

@@ -8,9 +8,9 @@ use std::fmt;
 use std::rc::Rc;
 
 use engine::node::coordinators;
-use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
-use engine_coordinator::coordinator::{CoordinatorKind, Reply, Request};
-use engine_metadata::metadata::image::MetadataImage;
+use engine_coordinator::group::{GroupReply, GroupRequest};
+use engine_coordinator::{CoordinatorKind, Reply, Request};
+use engine_metadata::image::MetadataImage;
 use engine_runtime::io::YieldBudget;
 use wire::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic, OffsetCommitResponse,

@@ -8,10 +8,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine::node;
-use engine_coordinator::coordinator::group::share::offsets::StateDeletion;
-use engine_coordinator::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
-use engine_coordinator::coordinator::group::{Client, GroupReply, GroupRequest};
-use engine_coordinator::coordinator::{self, CoordinatorKind};
+use engine_coordinator::CoordinatorKind;
+use engine_coordinator::group::share::offsets::StateDeletion;
+use engine_coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
+use engine_coordinator::group::{Client, GroupReply, GroupRequest};
 use engine_runtime::io::YieldBudget;
 use wire::protocol::messages::delete_groups::{DeletableGroupResult, DeleteGroupsRequest, DeleteGroupsResponse};
 use wire::protocol::messages::describe_groups::{DescribeGroupsRequest, DescribeGroupsResponse, DescribedGroup};
@@ -56,7 +56,7 @@ pub(super) async fn authorize_and_send(
     operation: Operation,
     group: &str,
     request: GroupRequest,
-) -> Result<coordinator::Reply, ConnectionError> {
+) -> Result<engine_coordinator::Reply, ConnectionError> {
     match authorize(broker, context, operation, Resource::Group(group)) {
         Ok(()) => send_to_coordinator(broker, group, request).await,
         Err(error) => Ok(error.into()),
@@ -68,9 +68,14 @@ pub(super) async fn send_to_coordinator(
     broker: &Broker,
     group: &str,
     request: GroupRequest,
-) -> Result<coordinator::Reply, ConnectionError> {
-    Ok(node::coordinators::call(&broker.core, CoordinatorKind::Group, group, coordinator::Request::Group(request))
-        .await?)
+) -> Result<engine_coordinator::Reply, ConnectionError> {
+    Ok(node::coordinators::call(
+        &broker.core,
+        CoordinatorKind::Group,
+        group,
+        engine_coordinator::Request::Group(request),
+    )
+    .await?)
 }
 
 /// Like [`authorize_and_send`], for a request that waits for other members of `group`. Their requests need working
@@ -82,13 +87,13 @@ async fn send_and_await_members(
     context: &RequestContext,
     group: &str,
     request: GroupRequest,
-) -> Result<coordinator::Reply, ConnectionError> {
+) -> Result<engine_coordinator::Reply, ConnectionError> {
     let allowed = authorize(broker, context, Operation::Read, Resource::Group(group));
     let id = match allowed.and_then(|()| node::coordinators::partition(&broker.core, CoordinatorKind::Group, group)) {
         Ok(id) => id,
         Err(error) => return Ok(error.into()),
     };
-    let reply = node::coordinators::submit(&broker.core, id, coordinator::Request::Group(request)).await;
+    let reply = node::coordinators::submit(&broker.core, id, engine_coordinator::Request::Group(request)).await;
     context.release_working_memory();
     Ok(context.client.unless_closing(reply.wait()).await.ok_or(ConnectionError::Disconnected)??)
 }
@@ -108,7 +113,7 @@ pub async fn join(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
     let group_request =
         GroupRequest::Join { request: request.into_static(), version: context.version, client: client(context) };
     let mut response = match send_and_await_members(broker, context, &group, group_request).await? {
-        coordinator::Reply::Group(GroupReply::Join(response)) => response,
+        engine_coordinator::Reply::Group(GroupReply::Join(response)) => response,
         other => JoinGroupResponse { error_code: rejection_code(&other), member_id, ..Default::default() },
     };
     if context.version < NULLABLE_PROTOCOL_VERSION {
@@ -126,7 +131,7 @@ pub async fn sync(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
     let group = request.group_id.clone();
     let response =
         match send_and_await_members(broker, context, &group, GroupRequest::Sync(request.into_static())).await? {
-            coordinator::Reply::Group(GroupReply::Sync(response)) => response,
+            engine_coordinator::Reply::Group(GroupReply::Sync(response)) => response,
             other => SyncGroupResponse { error_code: rejection_code(&other), ..Default::default() },
         };
     context.respond(&response)
@@ -141,7 +146,7 @@ pub async fn heartbeat(broker: &Rc<Broker>, context: &RequestContext) -> Result<
     let group = request.group_id.to_string();
     let group_request = GroupRequest::Heartbeat(request.into_static());
     let error_code = match authorize_and_send(broker, context, Operation::Read, &group, group_request).await? {
-        coordinator::Reply::Group(GroupReply::Heartbeat(error)) => error.code(),
+        engine_coordinator::Reply::Group(GroupReply::Heartbeat(error)) => error.code(),
         other => rejection_code(&other),
     };
     context.respond(&HeartbeatResponse { error_code, ..Default::default() })
@@ -160,7 +165,7 @@ pub async fn leave(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     let group = request.group_id.to_string();
     let group_request = GroupRequest::Leave(request.into_static());
     let mut response = match authorize_and_send(broker, context, Operation::Read, &group, group_request).await? {
-        coordinator::Reply::Group(GroupReply::Leave(response)) => response,
+        engine_coordinator::Reply::Group(GroupReply::Leave(response)) => response,
         other => LeaveGroupResponse { error_code: rejection_code(&other), ..Default::default() },
     };
     if context.version < BATCHED_LEAVE_VERSION
@@ -303,9 +308,9 @@ async fn measure_groups(
     let (found, _) = node::coordinators::by_partition(&broker.core, CoordinatorKind::Group, ids.iter().copied());
     for (partition, parts) in found {
         let (positions, names): (Vec<usize>, Vec<String>) = parts.into_iter().unzip();
-        let request = coordinator::Request::Group(GroupRequest::Measure(names));
+        let request = engine_coordinator::Request::Group(GroupRequest::Measure(names));
         let reply = node::coordinators::send_to_partition(&broker.core, partition, request).wait().await?;
-        let coordinator::Reply::Group(GroupReply::Measure(measured)) = reply else { continue };
+        let engine_coordinator::Reply::Group(GroupReply::Measure(measured)) = reply else { continue };
         for (position, bytes) in positions.into_iter().zip(measured).filter(|(_, bytes)| *bytes > 0) {
             yield_budget.spend(1).await;
             if allows(broker, context, Operation::Describe, Resource::Group(ids[position])) {
@@ -342,13 +347,13 @@ pub(super) async fn for_each_group<'k, T>(
     let send_to_coordinator = |(id, parts): (_, Vec<(usize, String)>)| {
         let (positions, names): (Vec<usize>, Vec<String>) = parts.into_iter().unzip();
         let pending =
-            node::coordinators::send_to_partition(&broker.core, id, coordinator::Request::Group(request(names)));
+            node::coordinators::send_to_partition(&broker.core, id, engine_coordinator::Request::Group(request(names)));
         (pending, positions)
     };
     let pending: Vec<_> = found.into_iter().map(send_to_coordinator).collect();
     for (pending, positions) in pending {
         match pending.wait().await? {
-            coordinator::Reply::Group(reply) => {
+            engine_coordinator::Reply::Group(reply) => {
                 let results = results(reply).expect("the coordinator's reply matches the request type");
                 positions.iter().zip(results).for_each(|(position, result)| all[*position] = Some(result));
             }
@@ -373,7 +378,7 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
     let partitions = node::coordinators::partitions(&broker.core, CoordinatorKind::Group);
     let send_to_coordinator = |id| {
         let pending = GroupRequest::List { states: states.clone(), types: types.clone() };
-        node::coordinators::send_to_partition(&broker.core, id, coordinator::Request::Group(pending))
+        node::coordinators::send_to_partition(&broker.core, id, engine_coordinator::Request::Group(pending))
     };
     let sees_all = allows(broker, context, Operation::Describe, Resource::Cluster);
     let yield_budget = YieldBudget::new(broker.io());
@@ -381,7 +386,7 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
     // Ask one coordinator at a time, so that each reply is charged before the next one exists.
     for pending in partitions.into_iter().map(send_to_coordinator) {
         let groups = match pending.wait().await? {
-            coordinator::Reply::Group(GroupReply::List(groups)) => groups,
+            engine_coordinator::Reply::Group(GroupReply::List(groups)) => groups,
             other => {
                 response.error_code = rejection_code(&other);
                 continue;
@@ -399,9 +404,9 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
 }
 
 /// Returns the error code from a coordinator reply that rejects a whole request. Panics on any other reply.
-pub(super) fn rejection_code(reply: &coordinator::Reply) -> i16 {
+pub(super) fn rejection_code(reply: &engine_coordinator::Reply) -> i16 {
     match reply {
-        coordinator::Reply::Rejected(error) => error.code(),
+        engine_coordinator::Reply::Rejected(error) => error.code(),
         other => unreachable!("the coordinator's reply does not match the request type: {other:?}"),
     }
 }

@@ -4,8 +4,8 @@
 
 use engine_control::controller::describe::{ConfigEntry, check_logger_broker};
 use engine_control::controller::request::ConfigChange;
-use engine_metadata::metadata::configs::ConfigType;
-use engine_metadata::metadata::configs::broker_configs::ConfigSource;
+use engine_metadata::configs::ConfigType;
+use engine_metadata::configs::broker_configs::ConfigSource;
 use wire::protocol::{ApiError, ErrorCode};
 
 use crate::broker::Broker;

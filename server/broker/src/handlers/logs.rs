@@ -7,7 +7,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::rc::Rc;
 
-use engine_metadata::metadata::is_internal;
+use engine_metadata::is_internal;
 use engine_runtime::io::{Class, YieldBudget};
 use engine_storage::shard::message::{DeleteRecords, DeletedRecords, LogCopy, LogSize, PartitionId};
 use wire::protocol::messages::alter_replica_log_dirs::{

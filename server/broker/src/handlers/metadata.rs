@@ -6,11 +6,11 @@ use std::rc::Rc;
 use engine::node::Contact;
 use engine_control::controller::request::NewTopic;
 use engine_control::controller::{ControllerReply, ControllerRequest, topics as topic_rules};
-use engine_coordinator::coordinator::CoordinatorKind;
-use engine_metadata::metadata::brokers::{Endpoint, EndpointType};
-use engine_metadata::metadata::image::{MetadataImage, Topic};
-use engine_metadata::metadata::is_internal;
-use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
+use engine_coordinator::CoordinatorKind;
+use engine_metadata::brokers::{Endpoint, EndpointType};
+use engine_metadata::image::{MetadataImage, Topic};
+use engine_metadata::is_internal;
+use engine_metadata::partitions::{NO_LEADER, PartitionState};
 use engine_runtime::io::YieldBudget;
 use wire::protocol::messages::describe_cluster::{
     DescribeClusterBroker, DescribeClusterRequest, DescribeClusterResponse,

@@ -16,9 +16,9 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_coordinator::coordinator::Producer;
-use engine_metadata::metadata::image::{LocalImage, Topic};
-use engine_metadata::metadata::is_internal;
+use engine_coordinator::Producer;
+use engine_metadata::image::{LocalImage, Topic};
+use engine_metadata::is_internal;
 use engine_runtime::io::YieldBudget;
 use engine_runtime::io::local::{Notify, poll_now};
 use engine_storage::shard::message::exchange::PendingProduce;

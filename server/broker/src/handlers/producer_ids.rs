@@ -7,9 +7,9 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use engine_control::controller::{ControllerReply, ControllerRequest};
-use engine_coordinator::coordinator::Producer;
-use engine_coordinator::coordinator::transaction::{TransactionReply, TransactionRequest};
-use engine_metadata::metadata::remote::RESTORE_PRODUCER_ID_GAP;
+use engine_coordinator::Producer;
+use engine_coordinator::transaction::{TransactionReply, TransactionRequest};
+use engine_metadata::remote::RESTORE_PRODUCER_ID_GAP;
 use wire::protocol::ErrorCode;
 use wire::protocol::messages::init_producer_id::{InitProducerIdRequest, InitProducerIdResponse};
 

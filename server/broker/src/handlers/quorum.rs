@@ -5,8 +5,8 @@ use std::rc::Rc;
 
 use engine_control::controller::voters::{NodeState, QuorumState};
 use engine_control::controller::{ControllerReply, ControllerRequest};
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::brokers::{CLUSTER_LISTENER, Endpoint, Voter, address};
+use engine_metadata::MetadataImage;
+use engine_metadata::brokers::{CLUSTER_LISTENER, Endpoint, Voter, address};
 use wire::protocol::messages::add_raft_voter::{AddRaftVoterRequest, AddRaftVoterResponse};
 use wire::protocol::messages::describe_quorum::{
     DescribeQuorumRequest, DescribeQuorumResponse, Listener, Node, ReplicaState, ResponsePartitionData,

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use engine_control::controller::quotas::QuotaAlteration;
 use engine_control::controller::{ControllerReply, ControllerRequest};
-use engine_metadata::metadata::quotas;
+use engine_metadata::quotas;
 use engine_runtime::io::YieldBudget;
 use wire::protocol::messages::alter_client_quotas::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, RequestEntryData, ResponseEntityData, ResponseEntryData,

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use engine::node::remote_admin::{Caller, RemoteRequest};
-use engine_metadata::metadata::acls::ResourceType;
+use engine_metadata::acls::ResourceType;
 use wire::protocol::ApiError;
 use wire::protocol::messages::corelog_remote_storage::{CorelogRemoteStorageRequest, CorelogRemoteStorageResponse};
 

@@ -2,8 +2,8 @@
 //!
 //! Invariant: the partitions sent to one shard keep their request order.
 
-use engine_metadata::metadata::image::{MetadataImage, Topic};
-use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::image::{MetadataImage, Topic};
+use engine_metadata::partitions::PartitionState;
 use engine_runtime::io::{Class, YieldBudget};
 use engine_storage::shard::Shard;
 use engine_storage::shard::message::{PartitionId, Parts};

@@ -21,8 +21,8 @@ use engine_coordinator::fetching::watch::Slot;
 use engine_coordinator::sharing::session::{
     FINAL_EPOCH, Key, SessionKey, ShareFetch, ShareFetchAction, ShareResultSummary, ShareSessionRequest, ShareWatches,
 };
-use engine_metadata::metadata::configs::resource_configs::{self, ResourceKind};
-use engine_metadata::metadata::image::{LocalImage, MetadataImage};
+use engine_metadata::configs::resource_configs::{self, ResourceKind};
+use engine_metadata::image::{LocalImage, MetadataImage};
 use engine_runtime::io::{Class, Instant, YieldBudget};
 use engine_storage::shard::message::{
     Acknowledgement, AcquireMode, PartitionId, Parts, RENEW, ShareAcknowledge, ShareAcquire, ShareAcquired,

@@ -7,11 +7,11 @@ use std::rc::Rc;
 
 use engine::node;
 use engine_control::controller::{ControllerRequest, NewTopic};
-use engine_coordinator::coordinator::CoordinatorKind;
-use engine_coordinator::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
-use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
-use engine_coordinator::coordinator::ids::check_group_id;
-use engine_metadata::metadata::dead_letters::{self, DeadLetterQueue};
+use engine_coordinator::CoordinatorKind;
+use engine_coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
+use engine_coordinator::group::{GroupReply, GroupRequest};
+use engine_coordinator::ids::check_group_id;
+use engine_metadata::dead_letters::{self, DeadLetterQueue};
 use engine_runtime::io::Class;
 use wire::protocol::messages::share_group_describe::{
     DescribedGroup, ShareGroupDescribeRequest, ShareGroupDescribeResponse,

@@ -12,11 +12,11 @@ use std::sync::Arc;
 
 use engine::node;
 use engine::node::share_groups::SharePosition;
-use engine_coordinator::coordinator::CoordinatorKind;
-use engine_coordinator::coordinator::group::GroupError;
-use engine_coordinator::coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
-use engine_coordinator::coordinator::share_state::SharePartitionKey;
-use engine_metadata::metadata::image::MetadataImage;
+use engine_coordinator::CoordinatorKind;
+use engine_coordinator::group::GroupError;
+use engine_coordinator::group::share::requests::{ShareGroupReply, ShareGroupRequest};
+use engine_coordinator::share_state::SharePartitionKey;
+use engine_metadata::image::MetadataImage;
 use engine_runtime::io::YieldBudget;
 use wire::protocol::messages::alter_share_group_offsets::{
     AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsRequestTopic, AlterShareGroupOffsetsResponse,

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine::node;
-use engine_coordinator::coordinator::share_state::{
+use engine_coordinator::share_state::{
     ShareAction, SharePartitionKey, ShareReply, ShareStateError, completed_from_field,
 };
 use engine_runtime::io::YieldBudget;

@@ -9,10 +9,10 @@ use std::rc::Rc;
 use engine_control::controller::topics::MAX_PARTITIONS_PER_REQUEST;
 use engine_control::controller::topics::check_name;
 use engine_control::controller::{ControllerReply, ControllerRequest, NewTopic};
-use engine_coordinator::coordinator::Reply;
-use engine_coordinator::coordinator::group::streams::{InternalTopic, Status, StreamsHeartbeatReply};
-use engine_coordinator::coordinator::group::{GroupError, GroupReply, GroupRequest};
-use engine_metadata::metadata::{features, is_internal};
+use engine_coordinator::Reply;
+use engine_coordinator::group::streams::{InternalTopic, Status, StreamsHeartbeatReply};
+use engine_coordinator::group::{GroupError, GroupReply, GroupRequest};
+use engine_metadata::{features, is_internal};
 use wire::protocol::ErrorCode;
 use wire::protocol::IntoStatic;
 use wire::protocol::messages::streams_group_describe::{

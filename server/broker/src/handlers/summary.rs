@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use engine_metadata::metadata::configs::effective;
-use engine_metadata::metadata::configs::topic_configs::{DURABILITY, TopicConfig};
-use engine_metadata::metadata::degraded::BrokerCondition;
-use engine_metadata::metadata::elections::Contest;
-use engine_metadata::metadata::image::{MetadataImage, Topic};
-use engine_metadata::metadata::is_internal;
-use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::configs::effective;
+use engine_metadata::configs::topic_configs::{DURABILITY, TopicConfig};
+use engine_metadata::degraded::BrokerCondition;
+use engine_metadata::elections::Contest;
+use engine_metadata::image::{MetadataImage, Topic};
+use engine_metadata::is_internal;
+use engine_metadata::partitions::PartitionState;
 use engine_runtime::io::YieldBudget;
 use engine_runtime::stats::groups::TopicLag;
 use serde::Serialize;

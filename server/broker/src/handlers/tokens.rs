@@ -3,8 +3,8 @@
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
 use engine_control::controller::ControllerRequest;
 use engine_control::controller::scram::SaltedPassword;
-use engine_metadata::metadata::scram::{ScramCredential, ScramMechanism};
-use engine_metadata::metadata::tokens::DelegationToken;
+use engine_metadata::scram::{ScramCredential, ScramMechanism};
+use engine_metadata::tokens::DelegationToken;
 use engine_runtime::io::YieldBudget;
 use wire::protocol::messages::create_delegation_token::{CreateDelegationTokenRequest, CreateDelegationTokenResponse};
 use wire::protocol::messages::describe_delegation_token::{

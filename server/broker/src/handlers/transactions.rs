@@ -9,13 +9,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use engine::node;
-use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
-use engine_coordinator::coordinator::pattern::Pattern;
-use engine_coordinator::coordinator::transaction::state::{Partitions, State};
-use engine_coordinator::coordinator::transaction::{TransactionReply, TransactionRequest};
-use engine_coordinator::coordinator::{self, CoordinatorKind, Producer};
-use engine_metadata::metadata::image::MetadataImage;
-use engine_metadata::metadata::is_internal;
+use engine_coordinator::group::{GroupReply, GroupRequest};
+use engine_coordinator::pattern::Pattern;
+use engine_coordinator::transaction::state::{Partitions, State};
+use engine_coordinator::transaction::{TransactionReply, TransactionRequest};
+use engine_coordinator::{CoordinatorKind, Producer};
+use engine_metadata::image::MetadataImage;
+use engine_metadata::is_internal;
 use engine_runtime::io::{Class, TimedYieldBudget, YieldBudget};
 use engine_runtime::limits::PATTERN_TIME;
 use engine_storage::shard::Shard;
@@ -66,7 +66,7 @@ const COMMIT_TOPIC_ID_VERSION: i16 = 6;
 /// First `transaction.version` in which a marker has a higher producer epoch than its transaction (KIP-1228).
 const EPOCH_BUMP_TRANSACTION_VERSION: i8 = 2;
 /// The last usable producer epoch. Ending a transaction at this epoch may require a new producer id.
-const LAST_EPOCH: i16 = coordinator::transaction::state::LAST_EPOCH;
+const LAST_EPOCH: i16 = engine_coordinator::transaction::state::LAST_EPOCH;
 
 fn exists(image: &MetadataImage, topic: &str, partition: i32) -> bool {
     image.topic(topic).is_some_and(|topic| route::partition_state(topic, partition).is_some())
@@ -392,12 +392,14 @@ async fn commit_in_transaction(
         Err(ErrorCode::NotLeaderOrFollower) => return Ok(Err(ErrorCode::NotCoordinator)),
         Err(error) => return Ok(Err(error)),
     };
-    let request = coordinator::Request::Group(GroupRequest::CommitInTransaction { request, version });
+    let request = engine_coordinator::Request::Group(GroupRequest::CommitInTransaction { request, version });
     let request = Request::CoordinateInTransaction(id, request, producer, guard);
     let reply = broker.core.request(broker.core.shard_of(id), request).await;
     Ok(match reply {
-        Some(Reply::Coordinate(coordinator::Reply::Group(GroupReply::CommitInTransaction(response)))) => Ok(response),
-        Some(Reply::Coordinate(coordinator::Reply::Rejected(error))) => Err(error),
+        Some(Reply::Coordinate(engine_coordinator::Reply::Group(GroupReply::CommitInTransaction(response)))) => {
+            Ok(response)
+        }
+        Some(Reply::Coordinate(engine_coordinator::Reply::Rejected(error))) => Err(error),
         Some(other) => unreachable!("unexpected shard reply to TxnOffsetCommit: {other:?}"),
         None => return Err(ConnectionError::Stopping),
     })
@@ -632,18 +634,18 @@ pub async fn list(broker: &Rc<Broker>, context: &RequestContext) -> Result<Respo
     let partitions = node::coordinators::partitions(&broker.core, CoordinatorKind::Transaction);
     let mut pages: Vec<_> = partitions.into_iter().rev().map(|partition| (partition, None)).collect();
     while let Some((partition, after)) = pages.pop() {
-        let list = coordinator::Request::Transaction(TransactionRequest::List {
+        let list = engine_coordinator::Request::Transaction(TransactionRequest::List {
             states: states.clone(),
             producer_ids: Arc::clone(&producer_ids),
             older_than_ms: request.duration_filter,
             after,
         });
         let listed = match node::coordinators::send_to_partition(&broker.core, partition, list).wait().await? {
-            coordinator::Reply::Transaction(TransactionReply::Listed { transactions, resume_after }) => {
+            engine_coordinator::Reply::Transaction(TransactionReply::Listed { transactions, resume_after }) => {
                 pages.extend(resume_after.map(|after| (partition, Some(after))));
                 transactions
             }
-            coordinator::Reply::Rejected(error) => return reject(error),
+            engine_coordinator::Reply::Rejected(error) => return reject(error),
             other => unreachable!("unexpected coordinator reply to ListTransactions: {other:?}"),
         };
         // The time that a pattern may take grows with the number of ids.

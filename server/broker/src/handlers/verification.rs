@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine::node;
-use engine_coordinator::coordinator::transaction::{TransactionReply, TransactionRequest};
-use engine_coordinator::coordinator::{self, CoordinatorKind, Producer};
+use engine_coordinator::transaction::{TransactionReply, TransactionRequest};
+use engine_coordinator::{CoordinatorKind, Producer};
 use engine_storage::shard::Shard;
 use engine_storage::shard::message::{PartitionId, Verification, VerificationGuard, VerifyTransaction};
 use wire::protocol::ErrorCode;
@@ -143,7 +143,7 @@ async fn check_with_coordinator(
     for (topic, partition) in names.iter().flatten() {
         partitions.entry(topic.clone()).or_default().insert(*partition);
     }
-    let request = coordinator::Request::Transaction(TransactionRequest::AddPartitions {
+    let request = engine_coordinator::Request::Transaction(TransactionRequest::AddPartitions {
         transactional_id: transactional_id.to_owned(),
         producer,
         partitions,
@@ -175,16 +175,16 @@ pub async fn send_to_coordinator(
     transactional_id: &str,
     request: TransactionRequest,
 ) -> Result<Result<TransactionReply, ErrorCode>, ConnectionError> {
-    let request = coordinator::Request::Transaction(request);
+    let request = engine_coordinator::Request::Transaction(request);
     Ok(into_transaction_reply(
         node::coordinators::call(&broker.core, CoordinatorKind::Transaction, transactional_id, request).await?,
     ))
 }
 
-fn into_transaction_reply(reply: coordinator::Reply) -> Result<TransactionReply, ErrorCode> {
+fn into_transaction_reply(reply: engine_coordinator::Reply) -> Result<TransactionReply, ErrorCode> {
     match reply {
-        coordinator::Reply::Transaction(reply) => Ok(reply),
-        coordinator::Reply::Rejected(error) => Err(error),
+        engine_coordinator::Reply::Transaction(reply) => Ok(reply),
+        engine_coordinator::Reply::Rejected(error) => Err(error),
         other => unreachable!("expected a transaction coordinator reply, got {other:?}"),
     }
 }

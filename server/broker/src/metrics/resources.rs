@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use engine_metadata::metadata::image::MetadataImage;
+use engine_metadata::image::MetadataImage;
 use engine_runtime::io::Instant;
 use engine_runtime::stats::{DiskWork, DiskWorkStats};
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use engine_metadata::metadata::slow_nodes::Treatment;
+use engine_metadata::slow_nodes::Treatment;
 use engine_runtime::stats::health::SlowCause;
 
 use super::{Node, Renderer, label, labels};
@@ -56,7 +56,7 @@ fn verdicts(text: &mut Renderer<'_>, node: &Node) {
 mod tests {
     use std::sync::Arc;
 
-    use engine_metadata::metadata::degraded::BrokerCondition;
+    use engine_metadata::degraded::BrokerCondition;
     use engine_runtime::stats::CoreStats;
 
     use super::*;

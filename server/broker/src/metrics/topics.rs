@@ -5,11 +5,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine_metadata::metadata::configs::broker_configs::BrokerValues;
-use engine_metadata::metadata::configs::effective::retention_ms;
-use engine_metadata::metadata::image::MetadataImage;
-use engine_metadata::metadata::is_internal;
-use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::configs::broker_configs::BrokerValues;
+use engine_metadata::configs::effective::retention_ms;
+use engine_metadata::image::MetadataImage;
+use engine_metadata::is_internal;
+use engine_metadata::partitions::PartitionState;
 use engine_runtime::io::Instant;
 use engine_storage::shard::message::PartitionId;
 use wire::protocol::Uuid;

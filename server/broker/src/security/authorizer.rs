@@ -7,15 +7,15 @@
 use std::collections::BTreeSet;
 
 use engine_control::controller::topics::MAX_NAME_BYTES;
-use engine_metadata::metadata::acls::{self, Decision, ResourceType, Subject};
-use engine_metadata::metadata::configs::broker_configs::BrokerValues;
+use engine_metadata::acls::{self, Decision, ResourceType, Subject};
+use engine_metadata::configs::broker_configs::BrokerValues;
 use engine_runtime::memory::{Loan, SpareMemory};
 use wire::protocol::ErrorCode;
 
 use crate::limits;
 use crate::security::principal::super_users;
 
-pub use engine_metadata::metadata::acls::Operation;
+pub use engine_metadata::acls::Operation;
 
 /// A resource that ACLs can protect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -221,8 +221,8 @@ impl AuthorizationCache {
 mod tests {
     use std::collections::BTreeMap;
 
-    use engine_metadata::metadata::configs::broker_configs::Settings;
-    use engine_metadata::metadata::image::MetadataImage;
+    use engine_metadata::configs::broker_configs::Settings;
+    use engine_metadata::image::MetadataImage;
     use engine_runtime::memory::{Class, MemoryBudget};
 
     use super::*;
@@ -270,8 +270,7 @@ mod tests {
     #[test]
     fn settings_are_read_as_kafka_reads_them() {
         assert_eq!(authorizer(&[]), None);
-        let standard =
-            ("authorizer.class.name", engine_metadata::metadata::configs::broker_configs::STANDARD_AUTHORIZER);
+        let standard = ("authorizer.class.name", engine_metadata::configs::broker_configs::STANDARD_AUTHORIZER);
         let strict = authorizer(&[standard]).expect("an authorizer is configured");
         assert!(!strict.allows_without_acl && strict.super_users.is_empty());
         assert_eq!(authorizer(&[(standard.0, "kafka.security.authorizer.AclAuthorizer")]), Some(strict));

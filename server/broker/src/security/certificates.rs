@@ -1,6 +1,6 @@
 //! Derives the certificate that nodes present to each other from `--cluster-secret`.
 
-use engine_metadata::metadata::scram::ScramMechanism::Sha256;
+use engine_metadata::scram::ScramMechanism::Sha256;
 use engine_runtime::link::trust::NODE_NAME;
 use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
 

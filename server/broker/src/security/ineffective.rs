@@ -8,12 +8,12 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use engine_metadata::metadata::brokers::CLUSTER_LISTENER;
-use engine_metadata::metadata::configs::broker_configs::{
+use engine_metadata::brokers::CLUSTER_LISTENER;
+use engine_metadata::configs::broker_configs::{
     UpdateMode, default_of, is_known, listener_prefix, strip_listener_prefix,
 };
-use engine_metadata::metadata::configs::{config_docs, dynamic_configs};
-use engine_metadata::metadata::image::MetadataImage;
+use engine_metadata::configs::{config_docs, dynamic_configs};
+use engine_metadata::image::MetadataImage;
 
 use super::node::{
     HTTP_LISTENER, PER_LISTENER_LIMITS, PER_LISTENER_PREFIXES, Security, SecurityConfig, is_mechanism_config,

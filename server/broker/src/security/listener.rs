@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-use engine_metadata::metadata::brokers::{Endpoint, EndpointType};
+use engine_metadata::brokers::{Endpoint, EndpointType};
 use rustls::pki_types::CertificateDer;
 
 use super::jaas::JaasSources;

@@ -9,9 +9,9 @@ use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use engine::node::ClusterConfig;
-use engine_metadata::metadata::brokers::CLUSTER_LISTENER;
-use engine_metadata::metadata::configs::broker_configs::{self, BrokerValues, listener_prefix};
-use engine_metadata::metadata::scram::ScramMechanism::Sha256;
+use engine_metadata::brokers::CLUSTER_LISTENER;
+use engine_metadata::configs::broker_configs::{self, BrokerValues, listener_prefix};
+use engine_metadata::scram::ScramMechanism::Sha256;
 use engine_runtime::link::trust::{self, NODE_NAME};
 
 use super::audit::Audit;

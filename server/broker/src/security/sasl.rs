@@ -13,7 +13,7 @@ pub mod scram;
 use std::time::Duration;
 
 use engine_client::sasl::Mechanism;
-use engine_metadata::metadata::image::MetadataImage;
+use engine_metadata::image::MetadataImage;
 
 use super::jaas::{self, JaasSources};
 use super::scope::Scope;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 pub use credentials::properties::Configs;
 use credentials::stores::StoreConfigs;
-use engine_metadata::metadata::configs::broker_configs::{default_of, listener_prefix};
+use engine_metadata::configs::broker_configs::{default_of, listener_prefix};
 
 /// A view of the configs that resolves names for one listener or SASL mechanism, falling back to less specific keys.
 #[derive(Clone)]

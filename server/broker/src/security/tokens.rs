@@ -2,8 +2,8 @@
 //! key.
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use engine_metadata::metadata::scram::ScramMechanism;
-use engine_metadata::metadata::tokens::DelegationToken;
+use engine_metadata::scram::ScramMechanism;
+use engine_metadata::tokens::DelegationToken;
 
 use super::scope::Scope;
 

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use engine_metadata::metadata::slow_nodes::SlowNode;
-use engine_metadata::metadata::{MetadataImage, Settings};
+use engine_metadata::slow_nodes::SlowNode;
+use engine_metadata::{MetadataImage, Settings};
 use engine_runtime::stats::limits::{Limit, LimitSummary};
 use engine_runtime::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, FullReason, Gauge, Histogram};
 

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use engine_metadata::metadata::slow_nodes::{SlowNode, Treatment};
+use engine_metadata::slow_nodes::{SlowNode, Treatment};
 use serde::{Deserialize, Serialize};
 
 use super::report::{Latencies, StorageFaults};

@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::time::Duration;
 
-use engine_metadata::metadata::configs::broker_configs::BrokerValues;
+use engine_metadata::configs::broker_configs::BrokerValues;
 use engine_runtime::io::Instant;
 use engine_storage::shard::message::PartitionId;
 use engine_storage::shard::reports::partitions::{LeaderOffsets, PartitionSample};

@@ -10,7 +10,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::node::MaxDisk;
-use engine_metadata::metadata::MetadataImage;
+use engine_metadata::MetadataImage;
 use engine_runtime::io::Io;
 use engine_runtime::limits::{CHECKPOINT_RESERVE_BYTES, DELETION_STEP_BYTES};
 use engine_runtime::memory::Class;

@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use checker::Summary;
-use engine_metadata::metadata::MetadataImage;
+use engine_metadata::MetadataImage;
 use engine_storage::shard::message::PartitionId;
 use wire::protocol::Uuid;
 

@@ -14,8 +14,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::mirror::api::{Action, MirrorSettings};
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::mirrors::StopReason;
+use engine_metadata::MetadataImage;
+use engine_metadata::mirrors::StopReason;
 use engine_runtime::io::sim::{CrashKind, World};
 use engine_storage::shard::message::PartitionId;
 use testkit::TestRng;

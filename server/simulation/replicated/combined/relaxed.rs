@@ -15,7 +15,7 @@ use std::ops::Range;
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
-use engine_metadata::metadata::MetadataImage;
+use engine_metadata::MetadataImage;
 use engine_runtime::io::sim::NodeId;
 use engine_runtime::io::{Class, Instant};
 use engine_storage::shard::message::PartitionId;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use engine::node::remote_admin::procedure::Brokers;
 use engine::node::remote_admin::{AdoptionPlan, ManifestChoice, RemoteRequest};
-use engine_metadata::metadata::remote::RemotePointer;
+use engine_metadata::remote::RemotePointer;
 use engine_storage::shard::message::PartitionId;
 
 use super::operator;

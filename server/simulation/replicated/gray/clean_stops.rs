@@ -9,7 +9,7 @@ mod scenarios;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use engine_metadata::metadata::partitions::NO_LEADER;
+use engine_metadata::partitions::NO_LEADER;
 use testkit::TestRng;
 
 #[cfg(feature = "planted")]

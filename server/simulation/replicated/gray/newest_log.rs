@@ -2,8 +2,8 @@
 
 use engine::node::claim_metadata;
 use engine_control::quorum::unsafe_recovery::Survivor;
-use engine_metadata::metadata::operations::Goal;
-use engine_metadata::metadata::partitions::NO_LEADER;
+use engine_metadata::operations::Goal;
+use engine_metadata::partitions::NO_LEADER;
 use engine_runtime::io::sim::CrashKind;
 use engine_runtime::stats::ForcedElectionReason;
 use wire::protocol::messages::elect_leaders::ElectLeadersRequest;

@@ -9,8 +9,8 @@ mod scenarios;
 use std::collections::BTreeMap;
 
 use engine_control::controller::operations::api::OperationsRequest;
-use engine_metadata::metadata::operations::Goal;
-use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::operations::Goal;
+use engine_metadata::partitions::PartitionState;
 use engine_runtime::stats::ForcedElectionReason;
 use testkit::TestRng;
 use wire::protocol::messages::alter_partition_reassignments::{

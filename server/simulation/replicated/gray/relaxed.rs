@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use engine_control::controller::remote::RemoteRestore;
 use engine_control::controller::{ControllerReply, ControllerRequest, NewTopic};
-use engine_metadata::metadata::partitions::{NO_EPOCH, NO_LEADER};
+use engine_metadata::partitions::{NO_EPOCH, NO_LEADER};
 use engine_runtime::io::sim::CrashKind;
 use testkit::{CapturedLog, CreateTopics, Fetch, Produce, TestRng};
 use wire::protocol::messages::create_topics::CreateTopicsResponse;

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use checker::Summary;
 use engine::node::BypassPolicy;
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::degraded::AUTO_DEGRADE;
-use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::MetadataImage;
+use engine_metadata::degraded::AUTO_DEGRADE;
+use engine_metadata::partitions::PartitionState;
 use engine_runtime::io::Instant;
 use engine_runtime::io::sim::{DiskProfile, Faults, World};
 use engine_runtime::stats::health::{SlowBroker, SlowCause};

@@ -4,10 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use engine::mirror::api::{Action, MirrorSettings, TopicOutcome};
 use engine::node::{ChosenClusterId, MaxDisk};
-use engine_metadata::metadata::acls::{
-    AclBinding, CLUSTER_NAME, PatternType, Permission, ResourcePattern, ResourceType,
-};
-use engine_metadata::metadata::mirrors::WriteDenial;
+use engine_metadata::acls::{AclBinding, CLUSTER_NAME, PatternType, Permission, ResourcePattern, ResourceType};
+use engine_metadata::mirrors::WriteDenial;
 use engine_runtime::io::sim::{CrashKind, NodeId};
 use wire::protocol::ErrorCode;
 use wire::protocol::messages::create_acls::{AclCreation, CreateAclsRequest, CreateAclsResponse};

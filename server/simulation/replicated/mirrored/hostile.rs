@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use engine::mirror::api::Action;
-use engine_metadata::metadata::mirrors::StopReason;
+use engine_metadata::mirrors::StopReason;
 use wire::protocol::ApiKey;
 use wire::record::batch::set_base_offset;
 use wire::record::crc;

@@ -4,9 +4,9 @@ mod access;
 
 use engine::mirror::api::{Action, Created, DigestRequest, Digests, MirrorSettings, TopicPage};
 use engine_control::controller::migration;
-use engine_metadata::metadata::acls::Permission;
-use engine_metadata::metadata::configs::broker_configs::MAX_VERSION;
-use engine_metadata::metadata::features::CORELOG_VERSION;
+use engine_metadata::acls::Permission;
+use engine_metadata::configs::broker_configs::MAX_VERSION;
+use engine_metadata::features::CORELOG_VERSION;
 use engine_runtime::io::sim::CrashKind;
 use testkit::{Fetch, Produce};
 use wire::protocol::messages::alter_client_quotas::{

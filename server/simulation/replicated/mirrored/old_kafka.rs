@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use engine::mirror::api::Action;
-use engine_metadata::metadata::mirrors::StopReason;
+use engine_metadata::mirrors::StopReason;
 use wire::protocol::ApiKey;
 use wire::record::batch::set_leader_epoch;
 

@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use engine::mirror::api::{Action, MirrorSettings, MirrorStatus};
 use engine::node::BypassPolicy;
-use engine_metadata::metadata::mirrors::{Cut, StopReason};
+use engine_metadata::mirrors::{Cut, StopReason};
 use engine_runtime::io::Class;
 use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
 use engine_storage::shard::message::PartitionId;

@@ -1,7 +1,7 @@
 //! One scenario for each way in which a mirror could lose or duplicate a record. `planted` runs each with its bug.
 
 use engine::mirror::api::{Action, MirrorRequest, MirrorSettings};
-use engine_metadata::metadata::mirrors::StopReason;
+use engine_metadata::mirrors::StopReason;
 use engine_runtime::io::sim::CrashKind;
 use engine_runtime::limits::DELETION_STEP_BYTES;
 use wire::protocol::ErrorCode;

@@ -4,8 +4,8 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use engine::node::BypassPolicy;
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::MetadataImage;
+use engine_metadata::partitions::PartitionState;
 use engine_runtime::io::Class;
 use engine_runtime::io::sim::{CrashKind, Faults, World};
 use testkit::{Fetch, TestRng};

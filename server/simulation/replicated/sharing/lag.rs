@@ -1,6 +1,6 @@
 //! DescribeShareGroupOffsets in a cluster, where the share coordinator and the partition leader are other brokers.
 
-use engine_coordinator::coordinator::partition_of;
+use engine_coordinator::partition_of;
 use wire::protocol::messages::describe_share_group_offsets::{
     DescribeShareGroupOffsetsRequest, DescribeShareGroupOffsetsRequestGroup, DescribeShareGroupOffsetsRequestTopic,
     DescribeShareGroupOffsetsResponse,

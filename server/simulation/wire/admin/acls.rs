@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use engine_metadata::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
+use engine_metadata::configs::broker_configs::STANDARD_AUTHORIZER;
 use testkit::FindCoordinator;
 use wire::protocol::ErrorCode as E;
 use wire::protocol::messages::add_offsets_to_txn::AddOffsetsToTxnRequest;

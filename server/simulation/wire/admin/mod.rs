@@ -12,7 +12,7 @@ mod quotas;
 mod records;
 mod timeouts;
 
-use engine_metadata::metadata::configs::broker_configs::STANDARD_AUTHORIZER;
+use engine_metadata::configs::broker_configs::STANDARD_AUTHORIZER;
 use testkit::{Fetch, Produce};
 use wire::protocol::messages::alter_client_quotas::{
     AlterClientQuotasRequest, OpData, RequestEntityData, RequestEntryData,

@@ -1,6 +1,6 @@
 //! Record limits (KIP-1206), lock renewal (KIP-1222) and the group configs that control locks (KIP-1240).
 
-use engine_metadata::metadata::configs::broker_configs::Settings;
+use engine_metadata::configs::broker_configs::Settings;
 use wire::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
 
 use super::*;

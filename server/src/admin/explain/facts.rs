@@ -7,7 +7,7 @@ use corelog_broker::stats::report::{ProducerMemoryReport, StorageFaults};
 use corelog_broker::stats::summary::{Marks, NodeConditions, PartitionCounts, Slowness};
 use engine::mirror::api::{MirrorStatus, TopicStatus};
 use engine_control::controller::operations::api::{BalanceReport, Goal, NodeLoad, OperationStatus};
-use engine_coordinator::coordinator::{CoordinatorKind, partition_of};
+use engine_coordinator::{CoordinatorKind, partition_of};
 use serde::Serialize;
 
 use crate::admin::groups::GroupDescription;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use corelog_broker::stats::report::NodeStatsRequest;
 use engine::mirror::api::{MirrorStatus, State, TopicStatus};
-use engine_coordinator::coordinator::CoordinatorKind;
-use engine_metadata::metadata::configs::topic_configs::READ_ONLY;
+use engine_coordinator::CoordinatorKind;
+use engine_metadata::configs::topic_configs::READ_ONLY;
 use units::count;
 use wire::protocol::ErrorCode;
 use wire::protocol::messages::describe_topic_partitions::{

@@ -1,8 +1,8 @@
 //! The rules for partitions.
 
 use engine_control::controller::operations::api::OperationStatus;
-use engine_metadata::metadata::degraded::MIN_COPIES;
-use engine_metadata::metadata::is_internal;
+use engine_metadata::degraded::MIN_COPIES;
+use engine_metadata::is_internal;
 use units::{count, duration, number, size};
 
 use super::command::{Command, Subject};

@@ -6,8 +6,8 @@ use std::time::Duration;
 use corelog_broker::stats::report::{ProducerMemoryReport, StorageFaults};
 use corelog_broker::stats::summary::{Election, Handover, LogEnd, Marks, Slowness};
 use engine::mirror::api::{MirrorStatus, PartitionStatus, State, Stop, StopReason, TopicStatus};
-use engine_metadata::metadata::degraded::SlowCause;
-use engine_metadata::metadata::slow_nodes::{SlowNode, Treatment};
+use engine_metadata::degraded::SlowCause;
+use engine_metadata::slow_nodes::{SlowNode, Treatment};
 
 use super::command::{Command, Subject};
 use super::facts::{

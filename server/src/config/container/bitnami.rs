@@ -11,7 +11,7 @@ use corelog_broker::security::jaas::{PLAIN_MODULE, SCRAM_MODULE};
 use corelog_broker::security::listener::Protocol;
 use corelog_broker::security::scope::Scope;
 use corelog_broker::security::stores::read_text;
-use engine_metadata::metadata::configs::broker_configs::listener_prefix;
+use engine_metadata::configs::broker_configs::listener_prefix;
 
 use super::{ContainerSettings, Variables};
 use crate::config::format_options;

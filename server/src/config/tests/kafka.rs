@@ -1,7 +1,7 @@
 //! Tests the meaning of Kafka's settings. `server/tests/process/kafka_configs.rs` tests whole files.
 
 use clap::Parser;
-use engine_metadata::metadata::configs::broker_configs;
+use engine_metadata::configs::broker_configs;
 use engine_runtime::io::linux::canonical_host_name;
 
 use crate::cli::Cli;

@@ -6,12 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 
 use engine::node::remote_admin::SavedSetting;
-use engine_metadata::metadata::MetadataRecord;
-use engine_metadata::metadata::acls::{
-    AclBinding, AclRule, Operation, PatternType, Permission, ResourcePattern, ResourceType,
-};
-use engine_metadata::metadata::configs::resource_configs::ResourceKind;
-use engine_metadata::metadata::quotas::EntityType;
+use engine_metadata::MetadataRecord;
+use engine_metadata::acls::{AclBinding, AclRule, Operation, PatternType, Permission, ResourcePattern, ResourceType};
+use engine_metadata::configs::resource_configs::ResourceKind;
+use engine_metadata::quotas::EntityType;
 use serde_json::{Value, json};
 use wire::protocol::messages::corelog_remote_storage::CorelogRemoteStorageRequest;
 use wire::protocol::{ErrorCode, Uuid};

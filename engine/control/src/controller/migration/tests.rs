@@ -1,5 +1,5 @@
-use engine_metadata::metadata::acls::{AclRule, Decision, Operation, Permission, ResourcePattern, Subject};
-use engine_metadata::metadata::brokers::{Broker, NodeInfo, Voter};
+use engine_metadata::acls::{AclRule, Decision, Operation, Permission, ResourcePattern, Subject};
+use engine_metadata::brokers::{Broker, NodeInfo, Voter};
 use wire::protocol::Uuid;
 
 use super::*;

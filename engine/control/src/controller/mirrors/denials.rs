@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use engine_metadata::metadata::MetadataRecord;
-use engine_metadata::metadata::mirrors::{HeldDenial, WriteDenial};
+use engine_metadata::MetadataRecord;
+use engine_metadata::mirrors::{HeldDenial, WriteDenial};
 use wire::protocol::Uuid;
 
 use super::{Outcome, invalid, remove_own_acl};

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use engine_metadata::metadata::configs::topic_configs::{self, READ_ONLY};
-use engine_metadata::metadata::image::Topic;
-use engine_metadata::metadata::mirrors::{Mirror, MirroredTopic, Phase, Position, is_copied_config};
-use engine_metadata::metadata::{MetadataRecord, is_internal};
+use engine_metadata::configs::topic_configs::{self, READ_ONLY};
+use engine_metadata::image::Topic;
+use engine_metadata::mirrors::{Mirror, MirroredTopic, Phase, Position, is_copied_config};
+use engine_metadata::{MetadataRecord, is_internal};
 use engine_runtime::ids::PartitionId;
 use engine_runtime::link::field::fields;
 use wire::protocol::{ApiError, ErrorCode, Uuid};

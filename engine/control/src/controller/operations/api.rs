@@ -5,7 +5,7 @@
 
 use serde::{Deserialize, Serialize};
 
-pub use engine_metadata::metadata::operations::{Goal, OperationState};
+pub use engine_metadata::operations::{Goal, OperationState};
 
 /// The maximum number of moves that a [`Plan`] or an [`OperationStatus`] lists.
 pub const MAX_LISTED_MOVES: usize = 1_000;

@@ -5,8 +5,8 @@
 
 use std::time::Duration;
 
-use engine_metadata::metadata::operations::{Goal, OperationState};
-use engine_metadata::metadata::{MetadataImage, Settings};
+use engine_metadata::operations::{Goal, OperationState};
+use engine_metadata::{MetadataImage, Settings};
 
 use super::View;
 use super::planning::DescribedSkew;

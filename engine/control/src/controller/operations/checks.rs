@@ -1,7 +1,7 @@
 //! The conditions for starting an operation that depend on the metadata alone.
 
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::operations::{Goal, Operation};
+use engine_metadata::MetadataImage;
+use engine_metadata::operations::{Goal, Operation};
 use wire::protocol::{ApiError, ErrorCode};
 
 use super::api::MAX_TOPICS;

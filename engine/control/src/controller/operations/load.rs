@@ -5,8 +5,8 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::partitions::PartitionState;
+use engine_metadata::MetadataImage;
+use engine_metadata::partitions::PartitionState;
 use engine_runtime::ids::PartitionId;
 use engine_runtime::limits::disk_full_threshold;
 

@@ -15,9 +15,9 @@ pub mod steps;
 
 use std::collections::BTreeSet;
 
-use engine_metadata::metadata::image::Topic;
-use engine_metadata::metadata::partitions::PartitionState;
-use engine_metadata::metadata::{MetadataImage, Settings};
+use engine_metadata::image::Topic;
+use engine_metadata::partitions::PartitionState;
+use engine_metadata::{MetadataImage, Settings};
 use engine_runtime::ids::PartitionId;
 use engine_runtime::io::YieldBudget;
 use load::Loads;

@@ -2,11 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine_metadata::metadata::configs::topic_configs::TopicConfig;
-use engine_metadata::metadata::handovers::Demotion;
-use engine_metadata::metadata::operations::{Goal, Work};
-use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
-use engine_metadata::metadata::{MetadataImage, is_internal};
+use engine_metadata::configs::topic_configs::TopicConfig;
+use engine_metadata::handovers::Demotion;
+use engine_metadata::operations::{Goal, Work};
+use engine_metadata::partitions::{NO_LEADER, PartitionState};
+use engine_metadata::{MetadataImage, is_internal};
 use engine_runtime::ids::PartitionId;
 use engine_runtime::io::TIME_SLICE;
 use engine_runtime::io::buffer::BLOCK;

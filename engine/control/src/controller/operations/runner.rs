@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::brokers::Voter;
-use engine_metadata::metadata::operations::can_revert;
-use engine_metadata::metadata::operations::{Goal, Operation, OperationState, Work};
-use engine_metadata::metadata::partitions::NO_LEADER;
+use engine_metadata::MetadataImage;
+use engine_metadata::brokers::Voter;
+use engine_metadata::operations::can_revert;
+use engine_metadata::operations::{Goal, Operation, OperationState, Work};
+use engine_metadata::partitions::NO_LEADER;
 use engine_runtime::ids::PartitionId;
 use engine_runtime::io::Instant;
 

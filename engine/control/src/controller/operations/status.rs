@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use engine_metadata::metadata::operations::{ActiveMove, Goal, Operation, OperationState, Work};
+use engine_metadata::operations::{ActiveMove, Goal, Operation, OperationState, Work};
 use engine_runtime::ids::PartitionId;
 
 use super::api::{OperationList, OperationStatus, PartitionMove, Started};

@@ -9,15 +9,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use engine_metadata::metadata::brokers::Voter;
-use engine_metadata::metadata::degraded::BrokerCondition;
-use engine_metadata::metadata::handovers::Demotion;
-use engine_metadata::metadata::operations::can_revert;
-use engine_metadata::metadata::operations::{
-    ActiveMove, Definition, Goal, NodeMode, Operation, OperationState, Progress, Work,
-};
-use engine_metadata::metadata::partitions::{NO_LEADER, PartitionState};
-use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use engine_metadata::brokers::Voter;
+use engine_metadata::degraded::BrokerCondition;
+use engine_metadata::handovers::Demotion;
+use engine_metadata::operations::can_revert;
+use engine_metadata::operations::{ActiveMove, Definition, Goal, NodeMode, Operation, OperationState, Progress, Work};
+use engine_metadata::partitions::{NO_LEADER, PartitionState};
+use engine_metadata::{MetadataImage, MetadataRecord};
 use engine_runtime::ids::PartitionId;
 use engine_runtime::stats::ForcedElectionReason;
 use wire::protocol::ApiError;

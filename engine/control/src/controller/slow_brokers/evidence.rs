@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use engine_metadata::metadata::degraded::SlowCause;
+use engine_metadata::degraded::SlowCause;
 
 use super::report::{Delay, HealthReport, MAX_LISTED_PEERS, Reports};
 

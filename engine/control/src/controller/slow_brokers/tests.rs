@@ -1,5 +1,5 @@
-use engine_metadata::metadata::MetadataRecord;
-use engine_metadata::metadata::brokers::{Broker, BrokerStatus};
+use engine_metadata::MetadataRecord;
+use engine_metadata::brokers::{Broker, BrokerStatus};
 
 use super::*;
 

@@ -1,7 +1,7 @@
 //! Elections that compare the replicas' reports, and the wait of a partition with a stale ELR.
 
-use engine_metadata::metadata::elections::{Contest, LogEnd, LogEndReport};
-use engine_metadata::metadata::partitions::{NO_EPOCH, NO_LEADER};
+use engine_metadata::elections::{Contest, LogEnd, LogEndReport};
+use engine_metadata::partitions::{NO_EPOCH, NO_LEADER};
 
 use super::*;
 use crate::controller::brokers::Registration;

@@ -1,7 +1,7 @@
 //! The default durability of new topics, and the changes that must not weaken a topic.
 
-use engine_metadata::metadata::configs::broker_configs::ConfigSource;
-use engine_metadata::metadata::mirrors::MirrorSettings;
+use engine_metadata::configs::broker_configs::ConfigSource;
+use engine_metadata::mirrors::MirrorSettings;
 
 use super::*;
 use crate::controller::mirrors::{MirrorChange, SourceTopic, Term};

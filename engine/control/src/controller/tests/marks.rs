@@ -1,7 +1,7 @@
 //! The marks of restarted replicas in relaxed partitions, and the elections among them.
 
-use engine_metadata::metadata::brokers::FenceReason;
-use engine_metadata::metadata::partitions::{NO_EPOCH, NO_LEADER};
+use engine_metadata::brokers::FenceReason;
+use engine_metadata::partitions::{NO_EPOCH, NO_LEADER};
 use engine_runtime::ids::PartitionId;
 
 use super::*;

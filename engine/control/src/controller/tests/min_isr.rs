@@ -1,7 +1,7 @@
 //! Precedence of `min.insync.replicas`, and its effect on the ELR.
 
-use engine_metadata::metadata::configs::broker_configs::{ConfigSource as Source, MIN_INSYNC_REPLICAS as MIN};
-use engine_metadata::metadata::partitions::IsrChange;
+use engine_metadata::configs::broker_configs::{ConfigSource as Source, MIN_INSYNC_REPLICAS as MIN};
+use engine_metadata::partitions::IsrChange;
 use engine_runtime::ids::PartitionId;
 
 use super::*;

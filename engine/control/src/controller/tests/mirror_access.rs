@@ -1,7 +1,7 @@
 //! The requests of a mirror's rounds that arrive late, or that meet the memory limit.
 
-use engine_metadata::metadata::features::CORELOG_VERSION;
-use engine_metadata::metadata::mirrors::{MirrorSettings, SourceHistory, WriteDenial};
+use engine_metadata::features::CORELOG_VERSION;
+use engine_metadata::mirrors::{MirrorSettings, SourceHistory, WriteDenial};
 
 use super::*;
 use crate::controller::mirrors::{MirrorChange, SourceTopic, Term};

@@ -5,10 +5,10 @@ mod handovers;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::brokers::FenceReason;
-use engine_metadata::metadata::degraded::{BrokerCondition, SlowCause};
-use engine_metadata::metadata::operations::{Goal, MAX_FINISHED, OperationState, Work};
-use engine_metadata::metadata::partitions::IsrChange;
+use engine_metadata::brokers::FenceReason;
+use engine_metadata::degraded::{BrokerCondition, SlowCause};
+use engine_metadata::operations::{Goal, MAX_FINISHED, OperationState, Work};
+use engine_metadata::partitions::IsrChange;
 use engine_runtime::ids::PartitionId;
 use engine_runtime::io::Instant;
 
@@ -62,9 +62,8 @@ impl Fixture {
     }
 
     fn add_broker(&mut self, id: i32) {
-        let listener = engine_metadata::metadata::brokers::CLUSTER_LISTENER.to_owned();
-        let endpoints =
-            vec![engine_metadata::metadata::brokers::Endpoint { listener, host: format!("n{id}"), port: 1 }];
+        let listener = engine_metadata::brokers::CLUSTER_LISTENER.to_owned();
+        let endpoints = vec![engine_metadata::brokers::Endpoint { listener, host: format!("n{id}"), port: 1 }];
         let directories = vec![Uuid([id as u8; 16])];
         self.apply(MetadataRecord::RegisterBroker(Broker {
             id,

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use engine_metadata::metadata::operations::{Goal, OperationState};
-use engine_metadata::metadata::slots::Role;
+use engine_metadata::operations::{Goal, OperationState};
+use engine_metadata::slots::Role;
 use engine_runtime::ids::PartitionId;
 
 use super::operations::Fixture;

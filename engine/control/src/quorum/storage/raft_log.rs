@@ -17,7 +17,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine_metadata::metadata::{MetadataImage, MetadataRecord};
+use engine_metadata::{MetadataImage, MetadataRecord};
 use engine_runtime::io::Io;
 use engine_runtime::io::fault::retry_on_exhaustion;
 use engine_runtime::limits::is_plausible_count;

@@ -6,15 +6,13 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use engine_control::controller::{Controller, ControllerRequest, MetadataLimits};
-use engine_metadata::metadata::acls::{
-    AclBinding, AclRule, Operation, PatternType, Permission, ResourcePattern, ResourceType,
-};
-use engine_metadata::metadata::brokers::Broker;
-use engine_metadata::metadata::configs::resource_configs::ResourceKind;
-use engine_metadata::metadata::configs::topic_configs::TopicConfig;
-use engine_metadata::metadata::quotas::{EntityType, PRODUCER_BYTE_RATE};
-use engine_metadata::metadata::records::encode_all;
-use engine_metadata::metadata::{MetadataRecord, Settings};
+use engine_metadata::acls::{AclBinding, AclRule, Operation, PatternType, Permission, ResourcePattern, ResourceType};
+use engine_metadata::brokers::Broker;
+use engine_metadata::configs::resource_configs::ResourceKind;
+use engine_metadata::configs::topic_configs::TopicConfig;
+use engine_metadata::quotas::{EntityType, PRODUCER_BYTE_RATE};
+use engine_metadata::records::encode_all;
+use engine_metadata::{MetadataRecord, Settings};
 use engine_runtime::io::YieldBudget;
 use engine_storage::log::PartitionId;
 use engine_storage::log::maintenance::log_state::LogState;

@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
-use engine_coordinator::coordinator::{CoordinatorKind, Reply, Request};
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::acls::{Operation, ResourceType};
-use engine_metadata::metadata::image::Topic;
+use engine_coordinator::group::{GroupReply, GroupRequest};
+use engine_coordinator::{CoordinatorKind, Reply, Request};
+use engine_metadata::MetadataImage;
+use engine_metadata::acls::{Operation, ResourceType};
+use engine_metadata::image::Topic;
 use engine_runtime::io::YieldBudget;
 use engine_storage::remote::backup::{self, BrokerDefaults, MAX_OFFSETS_RETENTION_MS, SavedOffset, SavedOffsets};
 use engine_storage::remote::client::MAX_PARSED_BYTES;

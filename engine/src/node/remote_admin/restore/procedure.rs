@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use engine_control::controller::topics::MAX_PARTITIONS_PER_REQUEST;
-use engine_metadata::metadata::MetadataRecord;
-use engine_metadata::metadata::acls::{Permission, ResourceType};
-use engine_metadata::metadata::configs::topic_configs::{self, RegistryOwner};
-use engine_metadata::metadata::remote::RemotePointer;
+use engine_metadata::MetadataRecord;
+use engine_metadata::acls::{Permission, ResourceType};
+use engine_metadata::configs::topic_configs::{self, RegistryOwner};
+use engine_metadata::remote::RemotePointer;
 use engine_storage::remote::backup::{SavedTopic, time_of};
 use engine_storage::remote::names::TOPICS;
 use engine_storage::remote::position::{Dated, Position};

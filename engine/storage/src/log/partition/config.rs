@@ -1,6 +1,6 @@
 //! The topic configuration that a log applies: segment rolling, retention and compaction.
 
-use engine_metadata::metadata::configs::topic_configs::TopicConfig;
+use engine_metadata::configs::topic_configs::TopicConfig;
 
 /// The topic settings that control segment rolling, retention and compaction.
 #[derive(Debug, Clone, Copy, PartialEq)]

@@ -4,7 +4,7 @@
 //! Clients see the [earliest offset](Log::earliest_offset), which is lower while the remote tier has the records in
 //! between. Evicting a segment thus only advances the local start. See `engine/docs/tiered-storage.md` for the rules.
 
-use engine_metadata::metadata::partitions::NO_EPOCH;
+use engine_metadata::partitions::NO_EPOCH;
 
 use super::Log;
 use crate::log::producers::state::ActiveProducer;

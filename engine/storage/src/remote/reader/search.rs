@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use engine_metadata::metadata::remote::RemotePointer;
+use engine_metadata::remote::RemotePointer;
 use engine_runtime::io::YieldBudget;
 use engine_runtime::io::local::Sender;
 use engine_runtime::io::store::StoreError;

@@ -7,9 +7,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::remote::RemotePointer;
-use engine_metadata::metadata::remote::{PointerChange, RemoteChange};
+use engine_metadata::MetadataImage;
+use engine_metadata::remote::RemotePointer;
+use engine_metadata::remote::{PointerChange, RemoteChange};
 use engine_runtime::io::Instant;
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::store::{ObjectStore, StoreError, StoreErrorKind};

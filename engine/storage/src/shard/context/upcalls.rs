@@ -6,7 +6,7 @@
 
 use std::rc::{Rc, Weak};
 
-use engine_metadata::metadata::MetadataImage;
+use engine_metadata::MetadataImage;
 use engine_runtime::io::{Instant, LocalFuture, local};
 use wire::protocol::ErrorCode;
 

@@ -11,9 +11,9 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_coordinator::coordinator::group::consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex};
-use engine_coordinator::coordinator::transaction::TransactionRequest;
-use engine_coordinator::coordinator::{Request, StateMachine};
+use engine_coordinator::group::consumer::regexes::{LookupMode, RegexLookup, ResolvedRegex};
+use engine_coordinator::transaction::TransactionRequest;
+use engine_coordinator::{Request, StateMachine};
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Class, TimedYieldBudget};
 use engine_runtime::limits::{COORDINATOR_BATCH_BYTES, PATTERN_TIME};

@@ -1,4 +1,4 @@
-//! Gets the offsets of a group's new [baselines](engine_coordinator::coordinator::group::baselines) from the partition
+//! Gets the offsets of a group's new [baselines](engine_coordinator::group::baselines) from the partition
 //! leaders.
 //!
 //! The responses to the subscription or commit wait for that. A record that is sent after such a response therefore
@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_coordinator::coordinator::group::GroupRequest;
-use engine_coordinator::coordinator::group::baselines::{BaselineOffsets, NewBaselines};
-use engine_coordinator::coordinator::{self, Step};
+use engine_coordinator::Step;
+use engine_coordinator::group::GroupRequest;
+use engine_coordinator::group::baselines::{BaselineOffsets, NewBaselines};
 use engine_runtime::io::{Class, local};
 use engine_runtime::memory::Class as Memory;
 
@@ -42,7 +42,7 @@ impl Coordinators {
         self.context.io.spawn(Class::Foreground, async move {
             let request = GroupRequest::SetBaselines(this.find_log_ends(baselines).await);
             let (sender, stored) = local::oneshot();
-            this.request(id, coordinator::Request::Group(request), None, ReplyTo::Local(sender));
+            this.request(id, engine_coordinator::Request::Group(request), None, ReplyTo::Local(sender));
             this.context.io.timeout(MAX_DELAY, stored).await;
             for (receiver, reply_to) in delayed {
                 if let Some(reply) = receiver.await {

@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-use engine_coordinator::coordinator::{CoordinatorKind, Reply, StateMachine, Step};
+use engine_coordinator::{CoordinatorKind, Reply, StateMachine, Step};
 use engine_runtime::limits::MAX_GROUP_MEMBERS;
 use engine_runtime::memory::{Class, MemoryBudget, Reservation};
 use engine_runtime::stats::limits::Limit;

@@ -7,7 +7,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_coordinator::coordinator::{CoordinatorKind, Producer, StateMachine};
+use engine_coordinator::{CoordinatorKind, Producer, StateMachine};
 use engine_runtime::io::Class;
 use engine_runtime::limits::COORDINATOR_LOAD_BYTES;
 use engine_runtime::memory::MemoryBudget;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_coordinator::coordinator::{Markers, Producer};
+use engine_coordinator::{Markers, Producer};
 use engine_runtime::io::Class;
 use wire::protocol::ErrorCode;
 

@@ -6,10 +6,10 @@
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
 
-use engine_coordinator::coordinator::group::interval::AssignmentIntervals;
-use engine_coordinator::coordinator::{TopicInfo, Topics};
-use engine_metadata::metadata::configs::resource_configs::ResourceKind;
-use engine_metadata::metadata::{MetadataDelta, MetadataImage, Settings, features};
+use engine_coordinator::group::interval::AssignmentIntervals;
+use engine_coordinator::{TopicInfo, Topics};
+use engine_metadata::configs::resource_configs::ResourceKind;
+use engine_metadata::{MetadataDelta, MetadataImage, Settings, features};
 use engine_runtime::version::Version;
 use wire::protocol::Uuid;
 

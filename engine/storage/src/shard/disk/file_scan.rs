@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine_metadata::metadata::MetadataImage;
+use engine_metadata::MetadataImage;
 use engine_runtime::io::buffer::BLOCK;
 use engine_runtime::io::fault::DiskFault;
 use engine_runtime::io::local::Notify;

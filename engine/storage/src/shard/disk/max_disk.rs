@@ -28,7 +28,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::operations::can_revert;
+use engine_metadata::operations::can_revert;
 use engine_runtime::io::{DiskSpace, Instant, WarningThrottle, YieldBudget};
 use engine_runtime::stats::FullReason;
 

@@ -21,7 +21,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine_metadata::metadata::image::Topic;
+use engine_metadata::image::Topic;
 use engine_runtime::io::fault::{DiskFault, Exhausted, retry_on_exhaustion};
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Class, Instant, Io};

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine_metadata::metadata::remote::RemotePointer;
+use engine_metadata::remote::RemotePointer;
 use engine_runtime::io::YieldBudget;
 use wire::protocol::ErrorCode;
 use wire::record::batches;

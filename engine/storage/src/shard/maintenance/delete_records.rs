@@ -5,7 +5,7 @@
 
 use std::rc::Rc;
 
-use engine_metadata::metadata::remote::{PointerChange, RemoteChange};
+use engine_metadata::remote::{PointerChange, RemoteChange};
 use engine_runtime::io::{Instant, YieldBudget};
 use wire::protocol::ErrorCode;
 

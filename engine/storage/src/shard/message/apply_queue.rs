@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 
-use engine_metadata::metadata::NewImage;
+use engine_metadata::NewImage;
 use engine_runtime::io::local::Notify;
 
 use super::reply::ReplyTo;

@@ -4,8 +4,8 @@ use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine_metadata::metadata::configs::topic_configs::TopicConfig;
-use engine_metadata::metadata::image::Topic;
+use engine_metadata::configs::topic_configs::TopicConfig;
+use engine_metadata::image::Topic;
 use wire::protocol::ErrorCode;
 use wire::record::batch::BatchView;
 use wire::record::validate::{Append, Origin, Rejected, check};

@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
-use engine_replication::replication::message::AppendResponse;
-use engine_replication::replication::window::CatchUpWindow;
+use engine_replication::message::AppendResponse;
+use engine_replication::window::CatchUpWindow;
 use engine_runtime::io::{Instant, Io};
 use futures_lite::future::or;
 

@@ -1,6 +1,6 @@
 //! Becoming the leader of a partition, resigning, and what the current role permits.
 
-use engine_replication::replication::WriteMode;
+use engine_replication::WriteMode;
 use wire::protocol::ErrorCode;
 
 use super::Partition;

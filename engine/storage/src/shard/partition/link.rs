@@ -11,9 +11,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use engine_metadata::metadata::brokers::Broker;
-use engine_replication::replication::BrokerIncarnation;
-use engine_replication::replication::message::AppendResponse;
+use engine_metadata::brokers::Broker;
+use engine_replication::BrokerIncarnation;
+use engine_replication::message::AppendResponse;
 use engine_runtime::io::Instant;
 use engine_runtime::io::local::{self, FifoLock, Notify};
 use engine_runtime::link::connection::{Outbox, Route};

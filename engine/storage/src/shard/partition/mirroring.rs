@@ -1,6 +1,6 @@
 //! How a partition that is or has been mirrored differs from others (`engine/docs/mirroring.md`).
 
-use engine_metadata::metadata::mirrors::Seal;
+use engine_metadata::mirrors::Seal;
 
 use crate::log::Log;
 

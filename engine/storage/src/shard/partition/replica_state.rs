@@ -9,11 +9,9 @@ pub(in crate::shard) mod lease;
 use std::rc::Rc;
 
 use acknowledged::AcknowledgedRecords;
-use engine_metadata::metadata::partitions::IsrChange;
-use engine_replication::replication::message::StopStep;
-use engine_replication::replication::{
-    BrokerIncarnation, LogView, Replica, ReplicatedEnds, ReplicationTimeouts, WriteMode,
-};
+use engine_metadata::partitions::IsrChange;
+use engine_replication::message::StopStep;
+use engine_replication::{BrokerIncarnation, LogView, Replica, ReplicatedEnds, ReplicationTimeouts, WriteMode};
 use engine_runtime::io::{Instant, Io};
 use follower_link::FollowerLink;
 use lease::LeaseState;

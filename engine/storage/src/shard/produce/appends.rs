@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::rc::Rc;
 
-use engine_replication::replication::WriteMode;
+use engine_replication::WriteMode;
 use engine_runtime::io::{BYTES_PER_COST, Class, YieldBudget};
 use engine_runtime::memory::Permit;
 use futures_lite::future::or;

@@ -6,7 +6,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::mirrors::Cut;
+use engine_metadata::mirrors::Cut;
 use engine_runtime::io::Instant;
 use engine_runtime::io::local::Notify;
 use engine_runtime::stats::DiskWork;

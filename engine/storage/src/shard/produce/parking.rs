@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_replication::replication::WriteMode;
+use engine_replication::WriteMode;
 use engine_runtime::io::Instant;
 use engine_runtime::io::local::Notify;
 use engine_runtime::limits::DIRECT_QUEUE_STALL_TIME;

@@ -20,9 +20,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine_metadata::metadata::configs::effective::TopicConfigResolver;
-use engine_metadata::metadata::image::Topic;
-use engine_metadata::metadata::{MetadataImage, Settings};
+use engine_metadata::configs::effective::TopicConfigResolver;
+use engine_metadata::image::Topic;
+use engine_metadata::{MetadataImage, Settings};
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::{self, BYTES_PER_COST, Io, TIME_SLICE, YieldBudget};
 use engine_runtime::memory::{Class, MemoryBudget};

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use engine_metadata::metadata::session_timing::SessionTiming;
-use engine_metadata::metadata::{Settings, features};
-use engine_replication::replication::ReplicationTimeouts;
+use engine_metadata::session_timing::SessionTiming;
+use engine_metadata::{Settings, features};
+use engine_replication::ReplicationTimeouts;
 use engine_runtime::link::connection::Greeting;
 use engine_runtime::link::frame::Sender;
 use engine_runtime::version::VersionOffer;

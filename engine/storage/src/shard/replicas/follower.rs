@@ -10,8 +10,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine_replication::replication::message::{Append, AppendError, AppendResponse};
-use engine_replication::replication::{ReplicationTimeouts, Step};
+use engine_replication::message::{Append, AppendError, AppendResponse};
+use engine_replication::{ReplicationTimeouts, Step};
 use engine_runtime::io::{BYTES_PER_COST, YieldBudget};
 use engine_runtime::limits::MAX_REPLICATED_OFFSET;
 use wire::protocol::ErrorCode;

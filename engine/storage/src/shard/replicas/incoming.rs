@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::rc::Rc;
 
-use engine_replication::replication::message::Message;
+use engine_replication::message::Message;
 use engine_runtime::io::{Class, Instant, Stream, YieldBudget};
 use engine_runtime::limits::MAX_REPLICATION_MEMORY_WAIT;
 use engine_runtime::link::connection::{MAX_FRAME_BYTES, ShardPeer, ShutdownOnDrop};

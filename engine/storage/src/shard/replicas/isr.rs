@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-use engine_metadata::metadata::partitions::IsrChange;
-use engine_replication::replication::ReplicationTimeouts;
+use engine_metadata::partitions::IsrChange;
+use engine_replication::ReplicationTimeouts;
 use engine_runtime::io::YieldBudget;
 use engine_runtime::stats::health::NEGLIGIBLE_DELAY;
 use wire::protocol::ErrorCode;

@@ -12,8 +12,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine_replication::replication::message::{Append, AppendResponse, Message};
-use engine_replication::replication::{Backlog, BrokerIncarnation};
+use engine_replication::message::{Append, AppendResponse, Message};
+use engine_replication::{Backlog, BrokerIncarnation};
 use engine_runtime::io::{BYTES_PER_COST, YieldBudget};
 use engine_runtime::stats::DiskWork;
 use futures_lite::future::{or, zip};

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-use engine_metadata::metadata::MetadataImage;
-use engine_replication::replication::BrokerIncarnation;
-use engine_replication::replication::message::AppendResponse;
+use engine_metadata::MetadataImage;
+use engine_replication::BrokerIncarnation;
+use engine_replication::message::AppendResponse;
 
 use super::dialer::Dialer;
 use crate::log::PartitionId;

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::session_timing::SessionTiming;
-use engine_replication::replication::BrokerIncarnation;
+use engine_metadata::MetadataImage;
+use engine_metadata::session_timing::SessionTiming;
+use engine_replication::BrokerIncarnation;
 use engine_runtime::io::{Instant, YieldBudget};
 use wire::protocol::Uuid;
 

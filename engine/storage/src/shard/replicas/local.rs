@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::elections::LogEndReport;
-use engine_metadata::metadata::partitions::IsrChange;
-use engine_replication::replication::LogView;
+use engine_metadata::elections::LogEndReport;
+use engine_metadata::partitions::IsrChange;
+use engine_replication::LogView;
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Instant, YieldBudget};
 use wire::protocol::ErrorCode;

@@ -14,7 +14,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::partitions::NO_EPOCH;
+use engine_metadata::partitions::NO_EPOCH;
 use engine_runtime::io::fault::DiskFault;
 use futures_lite::future::or;
 

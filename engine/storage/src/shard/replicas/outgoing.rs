@@ -5,10 +5,10 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::partitions::PartitionState;
-use engine_metadata::metadata::{MetadataImage, features};
-use engine_replication::replication::BrokerIncarnation;
-use engine_replication::replication::message::Message;
+use engine_metadata::partitions::PartitionState;
+use engine_metadata::{MetadataImage, features};
+use engine_replication::BrokerIncarnation;
+use engine_replication::message::Message;
 use engine_runtime::io::{Class, Stream, WarningThrottle, YieldBudget, local};
 use engine_runtime::link::connection::{self, Channel, MAX_FRAME_BYTES, Preamble, RECONNECT_DELAY, Route};
 use engine_runtime::link::frame::Sender;

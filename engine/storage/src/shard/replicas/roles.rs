@@ -3,10 +3,10 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use engine_metadata::metadata::elections::LogEndReport;
-use engine_metadata::metadata::partitions::{NO_LEADER, UNSAFE_RECOVERY_EPOCH_BUMP};
-use engine_metadata::metadata::{MetadataDelta, MetadataImage};
-use engine_replication::replication::{Metadata, Replica};
+use engine_metadata::elections::LogEndReport;
+use engine_metadata::partitions::{NO_LEADER, UNSAFE_RECOVERY_EPOCH_BUMP};
+use engine_metadata::{MetadataDelta, MetadataImage};
+use engine_replication::{Metadata, Replica};
 use engine_runtime::io::{Class, YieldBudget};
 use engine_runtime::link::frame::Sender;
 

@@ -8,14 +8,14 @@
 use std::io;
 
 use bytes::Bytes;
-use engine_coordinator::coordinator::group::mirrored::MirroredOffsets;
-use engine_coordinator::coordinator::group::{GroupReply, GroupRequest};
-use engine_coordinator::coordinator::share_state::{ShareReply, ShareRequest};
-use engine_coordinator::coordinator::transaction::state::Partitions;
-use engine_coordinator::coordinator::transaction::{TransactionReply, TransactionRequest};
-use engine_coordinator::coordinator::{self, Producer};
-use engine_metadata::metadata::MetadataImage;
-use engine_replication::replication::message::Message;
+use engine_coordinator::Producer;
+use engine_coordinator::group::mirrored::MirroredOffsets;
+use engine_coordinator::group::{GroupReply, GroupRequest};
+use engine_coordinator::share_state::{ShareReply, ShareRequest};
+use engine_coordinator::transaction::state::Partitions;
+use engine_coordinator::transaction::{TransactionReply, TransactionRequest};
+use engine_metadata::MetadataImage;
+use engine_replication::message::Message;
 use engine_runtime::link::field::{fields, variants};
 use wire::protocol::ErrorCode;
 
@@ -143,7 +143,7 @@ impl RpcRequest {
             Request::WriteMarkers(parts) => RpcRequest::WriteMarkers(parts),
             Request::Coordinate(
                 at,
-                coordinator::Request::Transaction(TransactionRequest::AddPartitions {
+                engine_coordinator::Request::Transaction(TransactionRequest::AddPartitions {
                     transactional_id,
                     producer,
                     partitions,
@@ -151,13 +151,13 @@ impl RpcRequest {
                     verify_only,
                 }),
             ) => RpcRequest::AddPartitions { at, transactional_id, producer, partitions, bumps_epoch, verify_only },
-            Request::Coordinate(at, coordinator::Request::Share(request)) => RpcRequest::ShareState(at, request),
+            Request::Coordinate(at, engine_coordinator::Request::Share(request)) => RpcRequest::ShareState(at, request),
             Request::ShareInvalidate(of) => RpcRequest::ShareInvalidate(of),
             Request::LogState(request) => RpcRequest::LogState(request),
             Request::Append(id, records) => RpcRequest::Append(id, records),
             Request::Lag(offsets) => RpcRequest::Lag(offsets),
             Request::MirrorProgress(ids, released_starts) => RpcRequest::MirrorProgress { ids, released_starts },
-            Request::Coordinate(at, coordinator::Request::Group(GroupRequest::MirrorOffsets(offsets))) => {
+            Request::Coordinate(at, engine_coordinator::Request::Group(GroupRequest::MirrorOffsets(offsets))) => {
                 RpcRequest::MirrorOffsets(at, offsets)
             }
             Request::ListOffsets(parts) => RpcRequest::ListOffsets(parts),
@@ -189,16 +189,16 @@ impl RpcRequest {
                     bumps_epoch,
                     verify_only,
                 };
-                Request::Coordinate(at, coordinator::Request::Transaction(request))
+                Request::Coordinate(at, engine_coordinator::Request::Transaction(request))
             }
-            RpcRequest::ShareState(at, request) => Request::Coordinate(at, coordinator::Request::Share(request)),
+            RpcRequest::ShareState(at, request) => Request::Coordinate(at, engine_coordinator::Request::Share(request)),
             RpcRequest::ShareInvalidate(of) => Request::ShareInvalidate(of),
             RpcRequest::LogState(request) => Request::LogState(request),
             RpcRequest::Append(id, records) => Request::Append(id, records),
             RpcRequest::Lag(offsets) => Request::Lag(offsets),
             RpcRequest::MirrorProgress { ids, released_starts } => Request::MirrorProgress(ids, released_starts),
             RpcRequest::MirrorOffsets(at, offsets) => {
-                Request::Coordinate(at, coordinator::Request::Group(GroupRequest::MirrorOffsets(offsets)))
+                Request::Coordinate(at, engine_coordinator::Request::Group(GroupRequest::MirrorOffsets(offsets)))
             }
             RpcRequest::ListOffsets(parts) => Request::ListOffsets(parts),
             RpcRequest::AcquireFollowerRate(bytes) => Request::AcquireFollowerRate(bytes),
@@ -214,18 +214,18 @@ impl RpcResponse {
     pub(super) fn of(reply: Reply) -> RpcResponse {
         match reply {
             Reply::WriteMarkers(errors) => RpcResponse::WriteMarkers(errors),
-            Reply::Coordinate(coordinator::Reply::Transaction(TransactionReply::Partitions(results))) => {
+            Reply::Coordinate(engine_coordinator::Reply::Transaction(TransactionReply::Partitions(results))) => {
                 RpcResponse::Partitions(results)
             }
-            Reply::Coordinate(coordinator::Reply::Share(reply)) => RpcResponse::ShareState(reply),
-            Reply::Coordinate(coordinator::Reply::Rejected(error)) => RpcResponse::Rejected(error),
+            Reply::Coordinate(engine_coordinator::Reply::Share(reply)) => RpcResponse::ShareState(reply),
+            Reply::Coordinate(engine_coordinator::Reply::Rejected(error)) => RpcResponse::Rejected(error),
             Reply::ShareInvalidate => RpcResponse::ShareInvalidate,
             Reply::CopyRange(Some(chunks)) => RpcResponse::CopyRange(chunks),
             Reply::LogState(state) => RpcResponse::LogState(state),
             Reply::Append(error) => RpcResponse::Append(error),
             Reply::Lag(lags) => RpcResponse::Lag(lags),
             Reply::MirrorProgress(progress) => RpcResponse::MirrorProgress(progress),
-            Reply::Coordinate(coordinator::Reply::Group(GroupReply::MirrorOffsets { is_in_use })) => {
+            Reply::Coordinate(engine_coordinator::Reply::Group(GroupReply::MirrorOffsets { is_in_use })) => {
                 RpcResponse::MirrorOffsets(is_in_use)
             }
             Reply::ListOffsets(offsets) => RpcResponse::ListOffsets(offsets),
@@ -241,10 +241,10 @@ impl RpcResponse {
         match self {
             RpcResponse::WriteMarkers(errors) => Reply::WriteMarkers(errors),
             RpcResponse::Partitions(results) => {
-                Reply::Coordinate(coordinator::Reply::Transaction(TransactionReply::Partitions(results)))
+                Reply::Coordinate(engine_coordinator::Reply::Transaction(TransactionReply::Partitions(results)))
             }
-            RpcResponse::ShareState(reply) => Reply::Coordinate(coordinator::Reply::Share(reply)),
-            RpcResponse::Rejected(error) => Reply::Coordinate(coordinator::Reply::Rejected(error)),
+            RpcResponse::ShareState(reply) => Reply::Coordinate(engine_coordinator::Reply::Share(reply)),
+            RpcResponse::Rejected(error) => Reply::Coordinate(engine_coordinator::Reply::Rejected(error)),
             RpcResponse::ShareInvalidate => Reply::ShareInvalidate,
             RpcResponse::LogState(state) => Reply::LogState(state),
             RpcResponse::Append(error) => Reply::Append(error),

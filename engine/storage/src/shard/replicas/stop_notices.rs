@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::MetadataImage;
-use engine_metadata::metadata::partitions::PartitionState;
-use engine_replication::replication::BrokerIncarnation;
-use engine_replication::replication::message::StopStep;
+use engine_metadata::MetadataImage;
+use engine_metadata::partitions::PartitionState;
+use engine_replication::BrokerIncarnation;
+use engine_replication::message::StopStep;
 use engine_runtime::io::YieldBudget;
 use engine_runtime::link::frame::Sender;
 

@@ -11,8 +11,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
-use engine_metadata::metadata::configs::list;
-use engine_metadata::metadata::image::Topic;
+use engine_metadata::configs::list;
+use engine_metadata::image::Topic;
 use engine_runtime::io::SharedRateLimiter;
 
 use crate::shard::context::ShardContext;

@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use engine_coordinator::coordinator::share_state::{ShareAction, ShareReply, ShareStateError, UNKNOWN};
+use engine_coordinator::share_state::{ShareAction, ShareReply, ShareStateError, UNKNOWN};
 use engine_coordinator::sharing::partition::{AcknowledgeError, StateWrite, TOO_MANY_ENTRIES};
 use engine_runtime::io::{Class, YieldBudget, local};
 use engine_runtime::stats::limits::Limit;

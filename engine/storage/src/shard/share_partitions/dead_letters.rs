@@ -17,8 +17,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine_coordinator::sharing::partition::{DeadLetters, Span};
-use engine_metadata::metadata::configs::effective::TopicConfigResolver;
-use engine_metadata::metadata::dead_letters::DeadLetterQueue;
+use engine_metadata::configs::effective::TopicConfigResolver;
+use engine_metadata::dead_letters::DeadLetterQueue;
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Class, Instant, WarningThrottle};
 use engine_runtime::memory::heap::{block_bytes, node_bytes};

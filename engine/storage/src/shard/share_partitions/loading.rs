@@ -4,10 +4,10 @@
 
 use std::rc::Rc;
 
-use engine_coordinator::coordinator::share_state::{ShareAction, SharePartitionKey, ShareReply, ShareRequest};
-use engine_coordinator::coordinator::{self, SHARE_TOPIC, partition_of};
+use engine_coordinator::share_state::{ShareAction, SharePartitionKey, ShareReply, ShareRequest};
 use engine_coordinator::sharing::partition::SharePartition;
-use engine_metadata::metadata::configs::resource_configs::ShareOffsetReset;
+use engine_coordinator::{SHARE_TOPIC, partition_of};
+use engine_metadata::configs::resource_configs::ShareOffsetReset;
 use engine_runtime::io::Class;
 use engine_runtime::limits::{SHARE_COORDINATOR_RETRY, SHARE_COORDINATOR_TIMEOUT};
 use engine_runtime::stats::limits::Limit;
@@ -176,10 +176,10 @@ impl Shares {
         let topic = image.topic(SHARE_TOPIC).ok_or(ErrorCode::CoordinatorNotAvailable)?;
         let partition = partition_of(&key.coordinator_key(), topic.partitions.len());
         let at = PartitionId { topic_id: topic.id, partition };
-        let request = coordinator::Request::Share(ShareRequest { key: key.clone(), action });
+        let request = engine_coordinator::Request::Share(ShareRequest { key: key.clone(), action });
         match self.router.get().route_to_leader(at, Request::Coordinate(at, request)).await {
-            Some(Reply::Coordinate(coordinator::Reply::Share(reply))) => Ok(reply),
-            Some(Reply::Coordinate(coordinator::Reply::Rejected(error))) => Err(error),
+            Some(Reply::Coordinate(engine_coordinator::Reply::Share(reply))) => Ok(reply),
+            Some(Reply::Coordinate(engine_coordinator::Reply::Rejected(error))) => Err(error),
             _ => Err(ErrorCode::CoordinatorNotAvailable),
         }
     }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use engine_coordinator::fetching::{FetchEntry, FetchPartitions, PartitionOffsets, Placeholders, TopicKey};
-use engine_metadata::metadata::image::{MetadataImage, Topic};
+use engine_metadata::image::{MetadataImage, Topic};
 use engine_runtime::io::YieldBudget;
 use engine_storage::shard::message::{Read, ReadFrom, ReadPart};
 use wire::protocol::ErrorCode;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use engine_metadata::metadata::brokers::{Broker, Endpoint};
+use engine_metadata::brokers::{Broker, Endpoint};
 
 use super::*;
 use crate::security::controller_listener::ControllerListener;

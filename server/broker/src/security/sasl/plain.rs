@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use engine_metadata::metadata::scram::ScramMechanism::Sha256;
+use engine_metadata::scram::ScramMechanism::Sha256;
 
 use super::{Identity, SaslFailure, constant_time_eq};
 use crate::security::scope::Configs;

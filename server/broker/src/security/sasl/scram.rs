@@ -9,7 +9,7 @@ use std::num::NonZeroU32;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use engine_client::scram::salted_password;
 use engine_control::controller::scram::{MIN_ITERATIONS, SaltedPassword};
-use engine_metadata::metadata::scram::{ScramCredential, ScramMechanism};
+use engine_metadata::scram::{ScramCredential, ScramMechanism};
 
 use super::{Identity, Mechanism, SaslContext, SaslFailure, constant_time_eq, parse_gs2_header, unescaped};
 use crate::security::principal::user_of;
@@ -177,7 +177,7 @@ pub fn salted(mechanism: ScramMechanism, password: &str, random: &dyn Fn() -> u6
 mod tests {
     use ScramMechanism::Sha256;
     use engine_client::scram::Login;
-    use engine_metadata::metadata::image::MetadataImage;
+    use engine_metadata::image::MetadataImage;
 
     use super::*;
 

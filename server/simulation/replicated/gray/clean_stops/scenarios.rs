@@ -1,6 +1,6 @@
 //! One test for each order of stops that has a rule of its own.
 
-use engine_metadata::metadata::partitions::NO_LEADER;
+use engine_metadata::partitions::NO_LEADER;
 use engine_runtime::io::sim::CrashKind;
 use testkit::{CapturedLog, TestRng};
 use wire::protocol::messages::metadata::{MetadataRequest, MetadataResponse};

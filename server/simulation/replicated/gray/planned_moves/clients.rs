@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use engine_metadata::metadata::operations::Goal;
+use engine_metadata::operations::Goal;
 use engine_runtime::io::sim::CrashKind;
 use testkit::Produce;
 use wire::protocol::ErrorCode;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use engine_metadata::metadata::operations::Goal;
+use engine_metadata::operations::Goal;
 use engine_runtime::io::sim::{CrashKind, DiskProfile};
 use engine_runtime::io::{Class, Instant};
 use engine_runtime::stats::ForcedElectionReason;

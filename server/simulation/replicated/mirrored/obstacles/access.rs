@@ -2,8 +2,8 @@
 //! metadata (M26).
 
 use engine::mirror::api::Action;
-use engine_metadata::metadata::MetadataRecord;
-use engine_metadata::metadata::configs::broker_configs::MAX_VERSION;
+use engine_metadata::MetadataRecord;
+use engine_metadata::configs::broker_configs::MAX_VERSION;
 use engine_runtime::io::sim::CrashKind;
 use wire::protocol::ErrorCode;
 

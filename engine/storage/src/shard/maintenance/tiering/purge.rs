@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::remote::RemoteChange;
+use engine_metadata::remote::RemoteChange;
 use engine_runtime::io::Instant;
 use engine_runtime::io::store::StoreError;
 use engine_runtime::stats::{RemoteFailure, RemoteTask};

@@ -9,8 +9,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use engine_metadata::metadata::remote::RemotePointer;
-use engine_metadata::metadata::remote::{ObjectSummary, PointerChange, RemoteChange};
+use engine_metadata::remote::RemotePointer;
+use engine_metadata::remote::{ObjectSummary, PointerChange, RemoteChange};
 use engine_runtime::io::store::StoreErrorKind;
 use engine_runtime::io::{Instant, YieldBudget, ceil_seconds};
 use engine_runtime::stats::DiskWork;

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use engine_metadata::metadata::remote::{PointerChange, RemoteChange};
+use engine_metadata::remote::{PointerChange, RemoteChange};
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Class, Instant, YieldBudget};
 use engine_runtime::stats::{RemoteFailure, RemoteTask};

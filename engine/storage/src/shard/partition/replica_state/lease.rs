@@ -3,8 +3,8 @@
 use std::cell::{Ref, RefCell};
 use std::time::Duration;
 
-use engine_replication::replication::lease::LeaderLease;
-use engine_replication::replication::{BrokerIncarnation, Replica};
+use engine_replication::lease::LeaderLease;
+use engine_replication::{BrokerIncarnation, Replica};
 use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Instant, Io};
 

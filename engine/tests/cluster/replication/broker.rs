@@ -319,6 +319,9 @@ impl Broker {
             if let Some(change) = replica.isr_change(now, log.view(), TIMEOUTS) {
                 net.send(self.id, CONTROLLER, Content::Alter(*id, change));
             }
+            if let Some(change) = replica.advance_handover(now, &running.contacts, log.view(), TIMEOUTS) {
+                net.send(self.id, CONTROLLER, Content::Alter(*id, change));
+            }
             // The end of a failed trial commits the records that waited for the joining follower (R28).
             if replica.committed() != committed {
                 checker.on_event(*partition, self.id, replica, log);

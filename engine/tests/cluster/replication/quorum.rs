@@ -6,10 +6,12 @@ use std::time::Duration;
 
 use engine_control::controller::sessions::{Admission, SessionTiming, Sessions};
 use engine_control::controller::{Controller, ControllerReply, ControllerRequest, Decision, MetadataLimits};
+use engine_metadata::features::CORELOG_VERSION;
 use engine_metadata::records::encode_all;
 use engine_metadata::{MetadataImage, MetadataRecord, Settings};
 use engine_runtime::io::Instant;
 use engine_runtime::io::YieldBudget;
+use engine_runtime::version::Version;
 use futures_lite::future::block_on;
 
 use super::net::{CONTROLLER, Content, Envelope, Net};
@@ -30,8 +32,10 @@ pub(super) struct Quorum {
 
 impl Quorum {
     pub(super) fn new(net: &mut Net) -> Quorum {
-        let controller =
+        let mut controller =
             Controller::new(Settings::new(CONTROLLER, BTreeMap::new()).expect("the default settings are valid"));
+        let version = MetadataRecord::Feature { name: CORELOG_VERSION.into(), level: Version::OLDEST_RUNNING.level() };
+        controller.apply(&[version], controller.image().offset).expect("a feature applies to an empty image");
         let sessions = Sessions::new(net.now, SessionTiming::default());
         let (limits, entry_interval, next_entry_at) = (MetadataLimits::NONE, Duration::ZERO, None);
         let mut quorum =
@@ -79,14 +83,15 @@ impl Quorum {
     /// the request needs another entry.
     pub(super) fn decide(&mut self, request: &ControllerRequest, net: &mut Net) -> Option<ControllerReply> {
         let random = &mut || net.rng.below(u64::MAX);
-        let Decision { records, reply, .. } =
+        let Decision { records, reply, after, .. } =
             block_on(self.controller.handle(request, random, &YieldBudget::default()));
         if !records.is_empty() {
             let read = MetadataRecord::decode_all(encode_all(&records)).expect("encoded records decode");
-            assert_eq!(read, records);
             self.controller
                 .apply(&read, self.image().offset + read.len() as i64)
                 .expect("the records apply to the current image");
+            // A partition's successor is decoded as a record of its own, so only the effects are equal.
+            assert_eq!(self.image().to_records(), after.image().to_records());
             self.entries += 1;
             self.image().brokers.keys().for_each(|id| net.send(CONTROLLER, *id, Content::Image(self.image().clone())));
         }

@@ -4,7 +4,7 @@ mod access;
 
 use engine::mirror::api::{Action, Created, DigestRequest, Digests, MirrorSettings, TopicPage};
 use engine_control::controller::migration;
-use engine_metadata::acls::Permission;
+use engine_metadata::acls::{Operation, Permission};
 use engine_metadata::configs::broker_configs::MAX_VERSION;
 use engine_metadata::features::CORELOG_VERSION;
 use engine_runtime::io::sim::CrashKind;
@@ -136,7 +136,8 @@ fn a_range_that_a_migration_has_replaced_waits_for_the_operator() {
     let grant = (Permission::Allow, "User:reader".to_owned(), "10.0.0.0/8".to_owned());
     pair.source.add_acl(grant.clone());
     assert_eq!(pair.source.try_add_acl(deny("User:*", "127.0.0.0/33")), ErrorCode::InvalidRequest);
-    pair.mirror.add_acl(deny(migration::SUBSTITUTE_USER, "*"));
+    let substitute = deny(migration::SUBSTITUTE_USER, "*");
+    assert_eq!(pair.mirror.try_add_acl_for(substitute, Operation::All.code()), ErrorCode::None);
     pair.mirror.create_mirror(with_acls());
     assert_promotion_waits(&pair.mirror, "an upgrade has withheld");
     assert!(!pair.mirror.acls().contains(&grant), "the mirror has put the range into force");

@@ -11,7 +11,7 @@ use super::stored::{CLUSTER_ID, files, lose_disks, start, unpack};
 use crate::broker::{Folder, await_some};
 use crate::cli::Cli;
 use crate::client::Client;
-use crate::cluster::{Cluster, is_healthy};
+use crate::cluster::Cluster;
 use crate::commands::{numbers, produce};
 use crate::durability::{apply, assert_described};
 use crate::http_api::client::Http;
@@ -45,7 +45,7 @@ fn assert_range_is_not_in_force(cli: &Cli) {
 fn an_ignored_range_allows_access_only_after_the_logged_command() {
     let folder = unpack(SINGLE_NODE, "level-1-range");
     let (broker, cli) = start(&folder, &[]);
-    assert_eq!(cli.json("cluster status")["version"], 3);
+    assert_eq!(cli.json("cluster upgrade --dry-run")["from"], 3);
     assert_range_is_not_in_force(&cli);
     let log = broker.log();
     let (_, command) = log.lines().find_map(|line| line.split_once("run: corelog ")).expect("the log has the command");
@@ -74,7 +74,7 @@ fn only_a_request_for_it_weakens_a_relaxed_topic() {
     let upgraded = cli.ok("cluster upgrade");
     assert!(upgraded.contains("  corelog topic alter b --config durability=relaxed\n"), "{upgraded}");
     assert_eq!(apply(&cli, "[[topic]]\nname = 'a'\nconfig = { durability = 'relaxed' }"), json!([]));
-    cli.ok("topic alter b --config retention.ms=30d");
+    cli.ok("topic alter b --config retention.ms=30d --yes");
     cli.ok("topic alter c --config durability=relaxed --dry-run");
     assert_eq!(listed(), json!(["a", "b", "c"]));
     assert_described(&cli, "a", "set the config again: corelog topic alter a --config durability=relaxed");
@@ -125,7 +125,8 @@ fn a_schema_id_is_not_reused_after_the_deletion_of_the_topic() {
 
     let (broker, _) = start(&folder, &[]);
     let http = registry_of(&broker.log());
-    assert_eq!(["Age", "Name"].map(|name| register(&http, name, &record_schema(name))), [1_001, 1_002]);
+    // The ids below 1,001 are reserved. The fixture's failover skips 500,000 more.
+    assert_eq!(["Age", "Name"].map(|name| register(&http, name, &record_schema(name))), [501_001, 501_002]);
     http.get("/registry/schemas/ids/1").expect(404);
 }
 
@@ -175,7 +176,12 @@ fn a_killed_cluster_serves_all_its_records_once_every_node_has_started() {
 
     cluster.start(3, &flags);
     (1..=3).for_each(|number| cluster.await_ready(number));
-    assert_eq!(cluster.await_status(1, "a healthy cluster", is_healthy)["version"], 3);
+    await_some("node 3 to catch up", || {
+        let events = cluster.cli(1).json("topic describe events");
+        let has_full_isr = |partition: &Value| partition["isr"].as_array().is_some_and(|isr| isr.len() == 3);
+        events["partitions"].as_array()?.iter().all(has_full_isr).then_some(())
+    });
+    assert_eq!(cluster.cli(1).json("cluster upgrade --dry-run")["from"], 3);
     // Node 3 has missed the second half of the records, and leads a partition once node 1 has stopped.
     cluster.stop(1);
     let cli = cluster.cli(3);

@@ -38,7 +38,7 @@ fn text<'a>(value: &'a Value, key: &str) -> &'a str {
 
 /// The only ACL of the topic `ranged` allows reading from 127.0.0.0/8, and a topic without ACLs is open.
 fn assert_range_is_not_in_force(cli: &Cli) {
-    cli.fails("topic consume ranged", 1, "ACL");
+    cli.fails("topic consume ranged", 1, "Permission denied");
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn a_killed_cluster_serves_all_its_records_once_every_node_has_started() {
         events["partitions"].as_array()?.iter().all(has_full_isr).then_some(())
     });
     assert_eq!(cluster.cli(1).json("cluster upgrade --dry-run")["from"], 3);
-    // Node 3 has missed the second half of the records, and leads a partition once node 1 has stopped.
+    // Node 3 had missed the second half of the records. Without node 1, the partitions depend on its copies.
     cluster.stop(1);
     let cli = cluster.cli(3);
     for partition in 0..3 {

@@ -96,7 +96,9 @@ fn version_line(status: &ClusterStatus) -> String {
     let behind: Vec<i32> = brokers().filter(|node| node.max_version != Some(newest)).map(|node| node.id).collect();
     match behind.is_empty() {
         _ if newest <= version => format!("\ncorelog.version {version}"),
-        true => format!("\ncorelog.version {version}; all brokers support {newest}, see `corelog cluster upgrade`"),
+        true => format!(
+            "\ncorelog.version {version}; all brokers support {newest}, see `corelog cluster upgrade --to {newest}`"
+        ),
         false => format!("\ncorelog.version {version}; brokers {behind:?} are down or do not support {newest} yet"),
     }
 }

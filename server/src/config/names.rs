@@ -28,7 +28,8 @@ pub(super) fn is_used(name: &str) -> bool {
 /// Returns the flag or broker config that the unknown `name` most likely stands for.
 ///
 /// Names are compared without regard to case and separators. A name may differ by one edit per six characters, and by at
-/// most three. The name of a topic config leads to the broker config that supplies its default.
+/// most three. The name of a topic config leads to the broker config that supplies its default. `metrics` leads to
+/// `http`, whose port serves the metrics.
 pub(super) fn suggest(name: &str) -> Option<String> {
     if let Some(base_name) = broker_configs::strip_listener_prefix(name) {
         let suggestion = suggest(base_name).filter(|it| broker_configs::is_known(it))?;
@@ -37,6 +38,7 @@ pub(super) fn suggest(name: &str) -> Option<String> {
     let flags = flags();
     let [(_, brokers), (_, topics), ..] = reference::by_resource();
     let candidates = (flags.iter().map(|flag| (flag.as_str(), flag.as_str())))
+        .chain([("metrics", "http")])
         .chain(brokers.iter().map(|config| (config.name, config.name)))
         .chain(topics.iter().filter_map(|config| Some((config.name, config.inherits?))));
     nearest(name, candidates)

@@ -60,6 +60,8 @@ fn checking_reports_errors_and_suggests_names() {
     for (name, file, expected_status, words) in [
         ("a.toml", "data_dir = 'd'", 1, "data_dir. Did you mean data-dir?\n"),
         ("a.toml", "num.partitons = 2", 1, "Did you mean num.partitions?"),
+        ("a.toml", "metrics = 'off'", 1, "Did you mean http?"),
+        ("a.toml", "corelog.version.absent.nodes = '[3]'", 1, "expected node ids"),
         ("a.toml", "accept-loss = true", 1, "use the flag --accept-loss"),
         ("a.toml", "num.partitions = 'many'", 1, "num.partitions"),
         ("a.toml", "log-level = 'verbose'", 1, "is not a log level"),

@@ -27,6 +27,8 @@ pub const SUBSTITUTE_USER: &str = "User:corelog-upgrade-substitute";
 /// The size of the replaced ACLs after which the migration continues in another metadata log entry.
 const MAX_ACL_BYTES_PER_ENTRY: usize = 256 << 10;
 const TARGET: Version = Version::OLDEST_RUNNING;
+/// The log target that appears at every log level, because nothing else records a replaced ACL.
+const NOTICE: &str = "corelog::notice";
 
 fn reported_levels(image: &MetadataImage, id: i32) -> Option<&RangeInclusive<i16>> {
     image.node_infos.get(&id)?.features.get(CORELOG_VERSION)
@@ -59,7 +61,7 @@ pub fn wait_reason(image: &MetadataImage, settings: &Settings) -> String {
     let state = format!("the cluster is at {CORELOG_VERSION} {level}, but this node serves only from level {TARGET}");
     let awaited = awaited_nodes(image, settings);
     if awaited.is_empty() {
-        return format!("{state}; waiting for the active controller to raise the level");
+        return format!("{state}; the active controller raises it, or logs the nodes that it waits for");
     }
     let mut remedy = "Stop all nodes, and start them with this release".to_owned();
     if awaited.iter().all(|id| serves_and_supports_target(image, *id)) {
@@ -68,7 +70,8 @@ pub fn wait_reason(image: &MetadataImage, settings: &Settings) -> String {
     let ids = Vec::from_iter(awaited.iter().map(i32::to_string)).join(",");
     format!(
         "{state}. The level rises once every node runs this release, which the nodes {awaited:?} have not reported. \
-         {remedy}. Only if those nodes are permanently gone, start the controllers with --set {ABSENT_NODES}={ids}"
+         {remedy}. Only if those nodes are permanently gone or have lost their disks, start the controllers with \
+         --set {ABSENT_NODES}={ids}"
     )
 }
 
@@ -107,6 +110,7 @@ pub(crate) fn next_records(image: &MetadataImage, settings: &Settings) -> Vec<Me
         }
         bytes += binding.bytes();
         tracing::warn!(
+            target: NOTICE,
             "replacing the ACL '{binding}' by a Deny for {SUBSTITUTE_USER}, because an address range had no effect at \
              {CORELOG_VERSION} 1. To allow this access, {}",
             command_for(&binding).map_or("add the ACL with kafka-acls.sh".to_owned(), |it| format!("run: {it}"))
@@ -117,7 +121,7 @@ pub(crate) fn next_records(image: &MetadataImage, settings: &Settings) -> Vec<Me
         }
         records.push(MetadataRecord::Acl { binding, removed: true });
     }
-    tracing::info!("raising {CORELOG_VERSION} from {} to {TARGET}, which cannot be undone", version(image));
+    tracing::info!(target: NOTICE, "raising {CORELOG_VERSION} from {} to {TARGET}, which cannot be undone", version(image));
     records.push(version_record(TARGET));
     records
 }

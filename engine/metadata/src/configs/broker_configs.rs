@@ -322,7 +322,12 @@ impl Settings {
         }
         check(&static_configs)?;
         let settings = Settings { node_id, static_configs };
-        check_consistency(&BrokerValues::new(&settings, None, &BTreeMap::new()))?;
+        let no_dynamic_configs = BTreeMap::new();
+        let values = BrokerValues::new(&settings, None, &no_dynamic_configs);
+        check_consistency(&values)?;
+        if let Some(entry) = values.list(ABSENT_NODES).find(|entry| entry.parse::<i32>().is_err()) {
+            return Err(format!("{ABSENT_NODES} has '{entry}'; expected node ids with commas, such as 2,3."));
+        }
         Ok(Arc::new(settings))
     }
 

@@ -44,7 +44,7 @@ fn assert_range_is_not_in_force(cli: &Cli) {
 #[test]
 fn an_ignored_range_allows_access_only_after_the_logged_command() {
     let folder = unpack(SINGLE_NODE, "level-1-range");
-    let (broker, cli) = start(&folder, &[]);
+    let (broker, cli) = start(&folder, &["--log-level", "info,engine_control=error"]);
     assert_eq!(cli.json("cluster upgrade --dry-run")["from"], 3);
     assert_range_is_not_in_force(&cli);
     let log = broker.log();

@@ -589,8 +589,8 @@ pub const INTERNAL_CONFIGS: &[BrokerConfigDef] = configs! {
     ignored("controller.quorum.fetch.max.bytes", T::Int, Some("1048576"), V::AtLeast(1), Fixed),
     /// The maximum size of a fetch from a metadata snapshot.
     ignored("controller.quorum.fetch.snapshot.max.bytes", T::Int, Some("1048576"), V::AtLeast(1), Fixed),
-    /// The ids of nodes that are permanently gone. A cluster below level 3 of corelog.version then raises its level
-    /// without waiting for them. Set it on all controllers, and remove it afterwards.
+    /// The ids of nodes that are permanently gone or have lost their disks. A cluster below level 3 of corelog.version
+    /// then raises its level without waiting for them. Set it on all controllers, and remove it afterwards.
     supported(ABSENT_NODES, T::List, Some(""), V::Any, Fixed),
     /// The highest level of the feature corelog.version that this node supports. A new cluster starts at this level, so
     /// it can still be rolled back to the previous release. The default is the highest level of the installed release.

@@ -156,7 +156,8 @@ fn a_cancelled_read_is_no_evidence_of_corruption() {
         // More reads in a row than the retries of an unreadable block.
         let rules = Vec::from_iter((first..first + 6).map(|number| format!("ecanceled:read:{number}")));
         let ended = Broker::start(&folder, &rules.join(",")).map_or_else(|it| it, Broker::stop);
-        assert!(!ended.log.replace("corrupt_groups=0", "").contains("corrupt"), "from read {first}: {ended:?}");
+        let log = ended.log.replace("corrupt_groups=0", "").replace("corrupt_ranges=0", "");
+        assert!(!log.contains("corrupt"), "from read {first}: {ended:?}");
     }
     assert!(values(&folder).into_iter().eq((0..8).map(value)));
 }

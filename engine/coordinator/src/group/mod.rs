@@ -8,7 +8,7 @@
 //! Invariant: after each request, the group has a timer at or before its next deadline.
 
 /// Evaluates `$all` with `$name` bound to the contents of any [`Group`], or else `$classic` for a classic group and
-/// `$other` for the types that share [`Membership`].
+/// `$other` for the types that share `Membership`.
 macro_rules! match_group {
     ($group:expr, $name:pat => $all:expr) => {
         match_group!($group, $name => $all, $name => $all)

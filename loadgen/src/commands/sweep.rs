@@ -192,7 +192,8 @@ fn run_steps(runner: &Runner<'_>, first: &Workload, search: &mut Search, steps: 
         kept_records += if runner.keeps_topics() { measured.throughput.records_with_warmup } else { 0 };
         let reached = measured.throughput.records_per_s;
         let sustained = run.ok && !measured.interrupted && measured.keeps_up();
-        let (offered, p99) = (whole(rate), optional(measured.latency.p99_ms));
+        let offered = whole(rate);
+        let p99 = optional(measured.latency.p99_ms);
         report::note(&format!("offered {offered:>10} records/s, reached {:>10}, p99 {p99} ms", optional(reached)));
         let end = match measured.has_failed() {
             true if !measured.interrupted || measured.latency.n > 0 => {

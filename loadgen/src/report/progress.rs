@@ -46,7 +46,9 @@ impl Progress {
 
     pub(crate) fn tick(&self, row: &Row) {
         let Progress::Bar(bar) = self else { return };
-        let (rate, p50, p99) = (whole(row.records_per_s), optional(row.p50_ms), optional(row.p99_ms));
+        let rate = whole(row.records_per_s);
+        let p50 = optional(row.p50_ms);
+        let p99 = optional(row.p99_ms);
         let (position, length) = ((row.second * 1e3) as u64, bar.length().unwrap_or(0));
         bar.set_prefix(if row.warmup {
             "warming up"

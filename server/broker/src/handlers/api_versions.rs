@@ -59,7 +59,8 @@ pub async fn api_versions(broker: &Broker, context: &RequestContext) -> Result<R
     };
     if &*request.client_software_name == CORELOG_SOFTWARE_NAME {
         let (name, level) = (Str::Borrowed(CORELOG_VERSION), features::version(&image).level());
-        let (min_version, max_version) = (Version::OLDEST_RUNNING.level(), broker.settings().max_version().level());
+        let min_version = Version::OLDEST_RUNNING.level();
+        let max_version = broker.settings().max_version().level();
         response.supported_features.push(SupportedFeatureKey { name: name.clone(), min_version, max_version });
         response.finalized_features.push(FinalizedFeatureKey {
             name,

@@ -86,7 +86,11 @@ fn check_change_limit(used: usize) -> Result<(), ApiError> {
     Err(ApiError::new(ErrorCode::PolicyViolation, reason))
 }
 
-fn check(binding: &AclBinding) -> Result<(), ApiError> {
+/// Checks a new ACL.
+///
+/// # Errors
+/// INVALID_REQUEST for an ACL that could never apply to a client.
+pub fn check(binding: &AclBinding) -> Result<(), ApiError> {
     let invalid = |reason: String| Err(ApiError::new(ErrorCode::InvalidRequest, reason));
     let resource = &binding.resource;
     if resource.name.is_empty() {

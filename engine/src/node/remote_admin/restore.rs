@@ -371,8 +371,16 @@ async fn find_backup(admin: &RemoteAdmin) -> Result<Backup, ApiError> {
     let mut pending = Vec::new();
     for setting in saved.settings {
         yield_budget.spend(1 + 16 * setting.bytes() / BYTES_PER_COST).await;
-        if setting.record().is_ok_and(|record| settings::is_pending(&record, &image, &progress)) {
-            pending.push(setting);
+        let Ok(record) = setting.record() else { continue };
+        if !settings::is_pending(&record, &image, &progress) {
+            continue;
+        }
+        match settings::substitute(&record) {
+            Some((substitute, problem)) => {
+                problems.push(problem);
+                pending.push(SavedSetting::of(substitute));
+            }
+            None => pending.push(setting),
         }
     }
     let deleted = image.deleted.iter().chain(image.remote.purges.keys()).map(ToString::to_string);

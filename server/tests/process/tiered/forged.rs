@@ -124,11 +124,28 @@ fn a_backup_brings_only_portable_settings_which_are_listed_and_audited() {
     assert_has_all(report, &refused.map(|(name, _)| name));
     assert_has_all(report, &["no colon", "consumer_byte_rate", "connection_creation_rate", "share.session.timeout.ms"]);
     assert!(report.contains(&file_name(&backup)) && !report.contains("not finished"), "{report}");
-    assert_eq!(tiered.delete_acls(), 1);
+    assert_eq!(tiered.delete_acls(), 2, "the valid ACL, and the substitute for the one without a colon");
     let configs = cli.ok("cluster config list");
     assert!(configs.contains("log.roll.ms") && !configs.contains("User:eve") && !configs.contains("127.0.0.1:0"));
     let audited = || fs::read_to_string(&audit_log).ok().filter(|log| log.contains("User:bob"));
     assert_has_all(&await_some("the audit log", audited), &restored);
+    assert_eq!(count(&cli, "t"), 9);
+}
+
+#[test]
+fn a_topic_whose_only_acl_is_invalid_stays_closed() {
+    let (tiered, cli, restore) = Tiered::lost_with_topic(149);
+    let mut record = acl("User:*", "t");
+    if let MetadataRecord::Acl { binding, .. } = &mut record {
+        binding.rule.host = "127.0.0.0/33".into();
+    }
+    forge(&tiered.newest("/metadata/", ""), |it| it["contents"]["settings"] = settings([record]));
+    let output = cli.run(&restore).expect_status(3).stdout;
+    let (preview, report) = output.split_once("Restored 1 topic").expect("the topic is restored");
+    assert_has_all(preview, &["Deny All on Topic Literal t for User:corelog-upgrade-substitute"]);
+    assert_has_all(report, &["keeps the resource closed", "127.0.0.0/33"]);
+    assert!(!cli.ok("topic list").lines().any(|line| line.starts_with("t ")), "the topic is open");
+    assert_eq!(tiered.delete_acls(), 1);
     assert_eq!(count(&cli, "t"), 9);
 }
 

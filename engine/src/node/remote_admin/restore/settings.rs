@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 
 use engine_control::controller::alter::SET;
+use engine_control::controller::migration::SUBSTITUTE_USER;
 use engine_control::controller::quotas::QuotaAlteration;
-use engine_control::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest};
+use engine_control::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest, acls};
 use engine_metadata::acls::{CLUSTER_NAME, Operation, Permission, ResourceType};
 use engine_metadata::configs::resource_configs::ResourceKind;
 use engine_metadata::{MetadataImage, MetadataRecord, is_internal};
@@ -49,6 +50,20 @@ pub(super) fn is_pending(record: &MetadataRecord, image: &MetadataImage, progres
         }
         _ => false,
     }
+}
+
+/// Returns a Deny that takes the place of `record`, and the reason, if `record` is an ACL that the controller would
+/// reject. Such an ACL applies to no client, but its resource could be open to every user without it.
+pub(super) fn substitute(record: &MetadataRecord) -> Option<(MetadataRecord, String)> {
+    let MetadataRecord::Acl { binding, .. } = record else { return None };
+    let error = acls::check(binding).err()?;
+    let binding = binding.substitute(SUBSTITUTE_USER);
+    acls::check(&binding).ok()?;
+    let problem = format!(
+        "A Deny for {SUBSTITUTE_USER} keeps the resource closed in place of the {}.",
+        not_restored(record, &error)
+    );
+    Some((MetadataRecord::Acl { binding, removed: false }, problem))
 }
 
 /// Returns the cluster-wide configs among `records`.

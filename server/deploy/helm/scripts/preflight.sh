@@ -6,16 +6,12 @@ refuse() {
   exit 1
 }
 
-# ask_cluster QUERY: returns the verdict of the first node that is in sync. The status 404 comes from release 0.1.0.
+# ask_cluster QUERY: returns the verdict of the first node that is in sync.
 ask_cluster() {
   local id
   for ((id = 0; id < installed_nodes; id++)); do
     if ask "$NAME-$id" "/preflight?$1"; then return; fi
     if [ "$status" = 409 ]; then return 1; fi
-    if [ "$status" = 404 ]; then
-      body="$NAME-$id runs release 0.1.0, which cannot check that"
-      return 1
-    fi
   done
   body="no node could check that (the last answer was: $body)"
   return 1
@@ -24,7 +20,6 @@ ask_cluster() {
 check_spare_replicas() {
   local override="To accept an interruption, set safety.allowUnreplicated=true."
   ask_cluster restart || case $status in
-    404) return 0 ;;
     409) refuse "the pods would restart, and $body. Add replicas with 'corelog topic alter TOPIC --replicas N'." \
       "$override" ;;
     *) refuse "the pods would restart, and $body. The running nodes must match the CA and the metrics token in the" \

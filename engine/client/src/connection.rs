@@ -3,16 +3,18 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use bytes::{Bytes, BytesMut};
-use engine_runtime::io::{Io, Stream};
+use engine_runtime::io::{Instant, Io, Stream};
 use wire::protocol::frame::{PREFIX_BYTES, declared_size};
 use wire::protocol::messages::api_versions::ApiVersionsRequest;
 use wire::protocol::{ApiKey, Decoder, ErrorCode, Message, Request, ResponseHeader, next_frame, request_frame};
 
 use super::error::{check, retriable, within};
+use super::security::Security;
 use super::{Broker, Cluster};
 
 /// The client id of loadgen.
@@ -37,6 +39,10 @@ pub const HTTP_RESPONSE: &[u8] = b"HTTP";
 pub const HTTP_PORT_ERROR: &str = "this is an HTTP port; use the port of a Kafka listener, which is 9092 by default";
 /// How long connecting may take, including TLS and SASL.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The share of a SASL session after which the client logs in again. The rest is for the requests in flight.
+const SESSION_SHARE: f64 = 0.75;
+/// Brokers refuse two renewals of a session within a second.
+const MIN_SESSION_USE: Duration = Duration::from_millis(1050);
 
 /// Returns the highest version of an API that this client sends, or `None` if it negotiates no version for that API.
 ///
@@ -99,6 +105,8 @@ pub struct FrameReader {
     stream: Stream,
     buffer: BytesMut,
     max_frame: usize,
+    /// The most bytes that one read copies. Other tasks of the thread can run between two reads.
+    pub max_read_bytes: usize,
 }
 
 impl FrameReader {
@@ -144,7 +152,7 @@ impl FrameReader {
     }
 
     async fn read(&mut self) -> Result<()> {
-        let (result, buffer) = self.stream.read(std::mem::take(&mut self.buffer)).await;
+        let (result, buffer) = self.stream.read_up_to(std::mem::take(&mut self.buffer), self.max_read_bytes).await;
         self.buffer = buffer;
         match result.context("failed while reading from the broker")? {
             0 => Err(retriable("the broker closed the connection")),
@@ -180,7 +188,10 @@ pub struct Connection {
     pub correlation_id: i32,
     /// True if the broker has shown that it is Corelog, which does not list its own APIs in `versions`.
     pub is_corelog: bool,
+    /// When to log in again, if the broker limits the SASL session (KIP-368).
+    pub login_due: Option<Instant>,
     client_id: &'static str,
+    security: Arc<Security>,
     io: Io,
 }
 
@@ -193,13 +204,20 @@ impl Connection {
             let buffer = BytesMut::with_capacity(READ_BYTES);
             let mut connection = Connection {
                 address,
-                reader: FrameReader { stream: stream.clone(), buffer, max_frame: MAX_HANDSHAKE_FRAME },
+                reader: FrameReader {
+                    stream: stream.clone(),
+                    buffer,
+                    max_frame: MAX_HANDSHAKE_FRAME,
+                    max_read_bytes: usize::MAX,
+                },
                 stream,
                 versions: Versions::default(),
                 timeout: cluster.timeout,
                 correlation_id: 0,
                 is_corelog: false,
+                login_due: None,
                 client_id,
+                security: cluster.security.clone(),
                 io: io.clone(),
             };
             let negotiated = connection.negotiate().await;
@@ -212,9 +230,7 @@ impl Connection {
             );
             ensure!(negotiated.is_ok() || !connection.reader.buffer.starts_with(HTTP_RESPONSE), HTTP_PORT_ERROR);
             negotiated?;
-            if let Some(credentials) = &cluster.security.credentials {
-                credentials.authenticate(io, &mut connection).await?;
-            }
+            connection.log_in().await?;
             connection.reader.max_frame = MAX_FRAME;
             Ok(connection)
         };
@@ -245,6 +261,31 @@ impl Connection {
         Ok(())
     }
 
+    async fn log_in(&mut self) -> Result<()> {
+        let Some(credentials) = &self.security.credentials else { return Ok(()) };
+        self.send(&credentials.handshake(), self.versions.highest(ApiKey::SaslHandshake)?).await?;
+        let response = self.receive().await?;
+        self.finish_login(&response).await
+    }
+
+    /// Logs in again if that is due. No request may be in flight.
+    pub async fn renew_login(&mut self) -> Result<()> {
+        if self.login_due.is_some_and(|due| self.io.now() >= due) {
+            Box::pin(self.log_in()).await?;
+        }
+        Ok(())
+    }
+
+    /// Continues a login with the response to [`crate::sasl::Credentials::handshake`], the latest request. A caller
+    /// with requests in flight sends that handshake behind them, and nothing else until this function has returned.
+    pub async fn finish_login(&mut self, handshake_response: &[u8]) -> Result<()> {
+        let security = self.security.clone();
+        let credentials = security.credentials.as_ref().context("there are no credentials")?;
+        let lifetime = credentials.authenticate(&self.io.clone(), self, handshake_response).await?;
+        self.login_due = lifetime.map(|time| self.io.now() + time.mul_f64(SESSION_SHARE).max(MIN_SESSION_USE));
+        Ok(())
+    }
+
     /// Sends a request without waiting for its response.
     pub async fn send<'q, R: Request<'q>>(&mut self, request: &R, version: i16) -> Result<()> {
         self.correlation_id = self.correlation_id.wrapping_add(1);
@@ -259,6 +300,16 @@ impl Connection {
 
     /// Sends a request in the highest common version, and passes the response to `read`.
     pub async fn call<'q, R: Request<'q>, T>(
+        &mut self,
+        request: &R,
+        read: impl FnOnce(R::Response<'_>) -> Result<T>,
+    ) -> Result<T> {
+        self.renew_login().await?;
+        self.call_in_session(request, read).await
+    }
+
+    /// Like [`Connection::call`], but never logs in.
+    pub(crate) async fn call_in_session<'q, R: Request<'q>, T>(
         &mut self,
         request: &R,
         read: impl FnOnce(R::Response<'_>) -> Result<T>,

@@ -4,16 +4,21 @@
 //! therefore take the same steps as this crate's connections.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::{Context, Error, Result, ensure};
 use engine_runtime::io::Io;
 use engine_runtime::scram::ScramMechanism;
+use wire::protocol::ApiKey;
 use wire::protocol::messages::sasl_authenticate::SaslAuthenticateRequest;
 use wire::protocol::messages::sasl_handshake::SaslHandshakeRequest;
 
-use super::connection::Connection;
+use super::connection::{Connection, decode};
 use super::error::check_with_message;
 use super::scram::Login;
+
+/// A longer session counts as unlimited.
+const MAX_SESSION: Duration = Duration::from_secs(365 * 86_400);
 
 /// A supported SASL mechanism.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -134,11 +139,25 @@ impl Step {
 }
 
 impl Credentials {
-    /// Logs in on a connection that has just negotiated its API versions.
-    pub(crate) async fn authenticate(&self, io: &Io, connection: &mut Connection) -> Result<()> {
+    /// Returns the request that begins a login.
+    pub fn handshake(&self) -> SaslHandshakeRequest<'static> {
+        let mechanism = match self {
+            Credentials::Password(password) => password.mechanism(),
+            Credentials::OAuth(_) => Mechanism::OAuthBearer,
+        };
+        SaslHandshakeRequest { mechanism: mechanism.name().into() }
+    }
+
+    /// Logs in after the response to [`Credentials::handshake`]. Returns the session's lifetime, if it is limited.
+    pub(crate) async fn authenticate(
+        &self,
+        io: &Io,
+        connection: &mut Connection,
+        handshake_response: &[u8],
+    ) -> Result<Option<Duration>> {
+        check_mechanism(connection, &self.handshake().mechanism, handshake_response)?;
         match self {
             Credentials::Password(password) => {
-                choose_mechanism(connection, password.mechanism()).await?;
                 let nonce = format!("{:016x}{:016x}", io.random_u64(), io.random_u64());
                 let result = take_steps(io, connection, Step::with_password(password, &nonce)).await;
                 result.with_context(|| {
@@ -148,30 +167,29 @@ impl Credentials {
             Credentials::OAuth(first_message) => {
                 let first_message = first_message.clone();
                 let message = io.spawn_blocking(move || first_message()).await?.map_err(Error::msg)?;
-                choose_mechanism(connection, Mechanism::OAuthBearer).await?;
                 take_steps(io, connection, Step::with_oauth(message)).await
             }
         }
     }
 }
 
-async fn take_steps(io: &Io, connection: &mut Connection, first: Step) -> Result<()> {
-    let mut next = Some(first);
-    while let Some(step) = next {
-        let reply = exchange(connection, step.message.clone()).await?;
-        next = match step.expected {
+async fn take_steps(io: &Io, connection: &mut Connection, mut step: Step) -> Result<Option<Duration>> {
+    loop {
+        let (reply, lifetime) = exchange(connection, step.message.clone()).await?;
+        let next = match step.expected {
             Reply::ScramChallenge { .. } => io.spawn_blocking(move || step.advance(&reply)).await??,
             _ => step.advance(&reply)?,
         };
+        let Some(next) = next else { return Ok(Some(lifetime).filter(|it| !it.is_zero() && *it < MAX_SESSION)) };
+        step = next;
     }
-    Ok(())
 }
 
-async fn choose_mechanism(connection: &mut Connection, mechanism: Mechanism) -> Result<()> {
-    let name = mechanism.name();
-    let request = SaslHandshakeRequest { mechanism: name.into() };
-    let (code, offered) =
-        connection.call(&request, |response| Ok((response.error_code, response.mechanisms.join(", ")))).await?;
+fn check_mechanism(connection: &Connection, name: &str, handshake_response: &[u8]) -> Result<()> {
+    let version = connection.versions.highest(ApiKey::SaslHandshake)?;
+    let response = decode::<SaslHandshakeRequest<'_>>(handshake_response, version, connection.correlation_id)?;
+    let code = response.error_code;
+    let offered = response.mechanisms.join(", ");
     ensure!(
         code == 0 || !offered.is_empty(),
         "the listener does not use SASL; change security.protocol, or omit --user if you gave it"
@@ -180,11 +198,12 @@ async fn choose_mechanism(connection: &mut Connection, mechanism: Mechanism) -> 
     Ok(())
 }
 
-async fn exchange(connection: &mut Connection, message: Vec<u8>) -> Result<Vec<u8>> {
+/// Returns the broker's reply, and the lifetime of the session.
+async fn exchange(connection: &mut Connection, message: Vec<u8>) -> Result<(Vec<u8>, Duration)> {
     let request = SaslAuthenticateRequest { auth_bytes: message.into() };
-    let reply = connection.call(&request, |response| {
+    let reply = connection.call_in_session(&request, |response| {
         check_with_message(response.error_code, response.error_message.as_deref())?;
-        Ok(response.auth_bytes.into_owned())
+        Ok((response.auth_bytes.into_owned(), Duration::from_millis(response.session_lifetime_ms.max(0) as u64)))
     });
     reply.await
 }

@@ -6,6 +6,7 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use credentials::target::ClusterFlags;
 use serde::Serialize;
 
+use crate::comparison::gate::Gate;
 use crate::load::schedule::Arrival;
 use crate::security::SecurityArgs;
 use crate::thresholds::Threshold;
@@ -17,8 +18,10 @@ const EXAMPLES: &str = "Examples:
   loadgen run fan-out -b broker:9092 -d 1m       A built-in workload; see `loadgen list`
   loadgen run --rate 50k --fail-if 'p99>10ms'    A latency gate
   loadgen sweep --html sweep.html                Latency against throughput, up to saturation
+  loadgen sweep --fail-if 'p99>10ms'             The highest rate below a latency
   loadgen run --rounds 6 --json a.json           Six runs, which show the noise
   loadgen compare a.json b.json --html ab.html   Runs that were saved with --json
+  loadgen compare a b --fail-if 'p99>+10%'       A gate for regressions
   loadgen merge a.json b.json --html sum.html    Runs that began at the same --start-at
 
 Exit status: 0 passed, 1 failed, 2 invalid options, 3 a --fail-if condition was met, 130 interrupted.";
@@ -42,7 +45,10 @@ pub(crate) enum Command {
     /// Raise a workload's rate until saturation, and plot latency against throughput
     ///
     /// --rate is the first rate. --duration (2s) and --warmup (500ms) apply to each step, and --max-bytes to all steps
-    /// together. A step that meets a --fail-if condition counts as saturated.
+    /// together. A step that meets a --fail-if condition counts as saturated. A step that is not sustained is
+    /// repeated once.
+    ///
+    /// For several machines, start the same command on each with --split and --start-at. All report the whole sweep.
     Sweep(SweepArgs),
     /// Compare runs or sweeps that were saved with --json
     ///
@@ -107,10 +113,13 @@ pub(crate) struct ReportArgs {
     /// Write the complete result, which `loadgen compare` reads
     #[arg(long, value_name = "FILE")]
     pub(crate) json: Option<PathBuf>,
-    /// Write the latency distribution in HdrHistogram text format, in milliseconds
+    /// Write the distribution of the produce latency in HdrHistogram text format, in milliseconds
     #[arg(long, value_name = "FILE")]
     pub(crate) hgrm: Option<PathBuf>,
-    /// Write an HdrHistogram interval log with each second's latencies
+    /// Like --hgrm, for the end-to-end latency
+    #[arg(long, value_name = "FILE")]
+    pub(crate) hgrm_e2e: Option<PathBuf>,
+    /// Write an HdrHistogram interval log with each second's latencies, without the warm-up
     #[arg(long, value_name = "FILE")]
     pub(crate) hlog: Option<PathBuf>,
     /// Exit with status 3 on a condition such as 'p99>10ms', 'e2e.p99.9>50ms', 'delay.max>5ms', 'rate<50k',
@@ -154,7 +163,7 @@ pub(crate) struct RunArgs {
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub(crate) start_at: Option<u64>,
     /// Run one of N equal parts of the workload: its rate, partitions, clients and volume are divided by N. Start N
-    /// such processes, and merge their results
+    /// such processes, and merge their results. The processes of a sweep merge each step themselves
     #[arg(long, value_name = "N", requires = "start_at", value_parser = clap::value_parser!(u16).range(1..))]
     pub(crate) split: Option<u16>,
     /// Stop after this volume of record values, before replication [default: with autoSize, a quarter of the
@@ -198,7 +207,7 @@ pub(crate) struct SweepArgs {
     /// Multiply the rate by this factor in each step
     #[arg(long, default_value_t = SWEEP_FACTOR)]
     pub(crate) factor: f64,
-    /// Bisect four times instead of twice, and end the rise only if a step fails twice. --rounds implies this
+    /// Bisect four times instead of twice. --rounds implies this
     #[arg(long)]
     pub(crate) precise: bool,
     #[command(flatten)]
@@ -213,6 +222,14 @@ pub(crate) struct CompareArgs {
     /// Write a self-contained page that overlays the results
     #[arg(long, value_name = "FILE")]
     pub(crate) html: Option<PathBuf>,
+    /// Write the ratios, the judgements and the outcomes of --fail-if
+    #[arg(long, value_name = "FILE")]
+    pub(crate) json: Option<PathBuf>,
+    /// Exit with status 3 on a change from the baseline that the rounds confirm, such as 'p99>+10%', 'rate<-5%' or
+    /// 'cpu>+5%', or if a round meets a condition of `run`, such as 'p99>10ms'. A condition that cannot be evaluated is
+    /// met. May be repeated
+    #[arg(long, value_name = "CONDITION")]
+    pub(crate) fail_if: Vec<Gate>,
 }
 
 #[derive(Debug, Clone, Args)]
@@ -227,26 +244,8 @@ pub(crate) struct MergeArgs {
     /// Result files of runs, saved with --json
     #[arg(value_name = "FILE", required = true, num_args = 2..)]
     pub(crate) results: Vec<PathBuf>,
-    /// Write a self-contained page with charts
-    #[arg(long, value_name = "FILE")]
-    html: Option<PathBuf>,
-    /// Write the merged result, which `loadgen compare` reads
-    #[arg(long, value_name = "FILE")]
-    json: Option<PathBuf>,
-    /// Write the latency distribution in HdrHistogram text format, in milliseconds
-    #[arg(long, value_name = "FILE")]
-    hgrm: Option<PathBuf>,
-}
-
-impl MergeArgs {
-    pub(crate) fn reports(&self) -> ReportArgs {
-        ReportArgs {
-            html: self.html.clone(),
-            json: self.json.clone(),
-            hgrm: self.hgrm.clone(),
-            ..ReportArgs::default()
-        }
-    }
+    #[command(flatten)]
+    pub(crate) reports: ReportArgs,
 }
 
 // Options shared by `produce` and `consume`.
@@ -375,7 +374,7 @@ pub(crate) struct ConsumeArgs {
     #[arg(long)]
     pub(crate) until_end: bool,
     /// Maximum size of a fetch response
-    #[arg(long, value_name = "SIZE", value_parser = parse_size::<i32>, default_value_t = 4 << 20)]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size::<i32>, default_value_t = 50 << 20)]
     pub(crate) max_bytes: i32,
     /// Maximum data per partition in a fetch response
     #[arg(long, value_name = "SIZE", value_parser = parse_size::<i32>, default_value_t = 1 << 20)]

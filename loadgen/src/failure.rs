@@ -19,6 +19,8 @@ pub(crate) enum Cause {
     TooFewReplicas,
     TooLarge,
     Denied,
+    /// Only throttle times tell this apart from [`Cause::NoResponse`].
+    Quota,
     /// Any other error code of a broker.
     Rejected,
     DeletedRecords,
@@ -71,6 +73,7 @@ impl Cause {
             Cause::TooFewReplicas => "too few in-sync replicas",
             Cause::TooLarge => "a batch above the topic's size limit",
             Cause::Denied => "a missing permission",
+            Cause::Quota => "a client quota",
             Cause::Rejected => "a rejected request",
             Cause::DeletedRecords => "records deleted before they were read",
             Cause::WrongRecords => "missing, duplicated, reordered or corrupt records",
@@ -92,6 +95,9 @@ impl Cause {
             Cause::TooFewReplicas => "Check that all brokers are running, or lower the topic's min.insync.replicas.",
             Cause::TooLarge => "Send smaller records or batches, or raise max.message.bytes with --topic-config.",
             Cause::Denied => "Grant this user the ACLs for the run's topics, groups and transactional ids.",
+            Cause::Quota => {
+                "Raise the quota (see `corelog quota list`), lower --rate, or raise --duration and --timeout."
+            }
             Cause::Rejected => "Look up the error code, and check the topic's configs and the broker's log.",
             Cause::DeletedRecords => "Raise the topic's retention or the broker's --max-disk, or add consumers.",
             Cause::WrongRecords => {

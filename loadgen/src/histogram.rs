@@ -109,7 +109,7 @@ impl Latencies {
     ///
     /// A saved result is untrusted. The library allocates as much as the header asks for, and accepts counts whose sum
     /// overflows, so this function inflates the bytes and checks them first.
-    fn decode(text: &str) -> Option<Latencies> {
+    pub(crate) fn decode(text: &str) -> Option<Latencies> {
         let wrapped = BASE64_STANDARD.decode(text).ok()?;
         let mut plain = Vec::new();
         ZlibDecoder::new(wrapped.get(8..)?).take(MAX_ENCODED_BYTES).read_to_end(&mut plain).ok()?;
@@ -129,8 +129,8 @@ impl Latencies {
         Some(latencies)
     }
 
-    /// Formats the distribution in HdrHistogram's text format (`.hgrm`), in milliseconds.
-    pub(crate) fn hgrm(&self) -> String {
+    /// Formats the distribution in HdrHistogram's text format (`.hgrm`), in milliseconds. `title` ends it as a comment.
+    pub(crate) fn hgrm(&self, title: &str) -> String {
         let mut text =
             format!("{:>12} {:>14} {:>10} {:>14}\n\n", "Value", "Percentile", "TotalCount", "1/(1-Percentile)");
         let mut total = 0;
@@ -149,6 +149,7 @@ impl Latencies {
         let _ = writeln!(text, "#[Mean    = {mean:12.3}, StdDeviation   = {deviation:12.3}]");
         let _ = writeln!(text, "#[Max     = {max:12.3}, Total count    = {:12}]", self.len());
         let _ = writeln!(text, "#[Buckets = {:12}, SubBuckets     = {:12}]", self.0.buckets(), 2048);
+        let _ = writeln!(text, "#[{title}]");
         text
     }
 }
@@ -280,7 +281,7 @@ mod tests {
 
     #[test]
     fn the_text_form_ends_with_all_samples() {
-        let text = evenly(100).hgrm();
+        let text = evenly(100).hgrm("title");
         let last = text.lines().rfind(|line| !line.starts_with('#')).unwrap();
         let fields: Vec<&str> = last.split_whitespace().collect();
         assert_eq!((fields[1].parse::<f64>().unwrap(), fields[2]), (1.0, "100"));

@@ -12,10 +12,10 @@ mod interference;
 use std::collections::BTreeMap;
 
 use engine_runtime::limits::advised_journal_iops;
-use units::{count, decimal_size, percent, significant, whole};
+use units::{count, decimal_size, optional, percent, significant, whole};
 
 use crate::failure::Cause;
-use crate::result::{ClusterLoad, CoreLoad, DiskLoad, Limit, Measurements, Resource, Setup};
+use crate::result::{ClusterLoad, CoreLoad, DiskLoad, Limit, Measurements, Resource, RunResult, Setup};
 use interference::{STARVED, cpu_busy_with_run, lost_cpu, slow_replica};
 
 /// A CPU, disk or link that is busy for this share of the time is saturated.
@@ -35,6 +35,8 @@ const SLACK_MS: f64 = 2.0;
 const MIN_MEASURED_S: f64 = 3.0;
 /// loadgen's wait for a CPU is mentioned from this share of the time.
 const NOTABLE_WAIT: f64 = 0.1;
+/// A quota is the limit if it holds back this many connections on average.
+const THROTTLED_CONNECTIONS: f64 = 0.25;
 /// A shard with less than this share of the mean traffic is idle.
 const IDLE_SHARE: f64 = 0.1;
 
@@ -49,10 +51,58 @@ const RELAXED_REMEDY: &str = "Or stop waiting for flushes with --topic-config du
 /// Returns the verdict on a run.
 pub(crate) fn of_run(measured: &Measurements, setup: &Setup) -> Limit {
     let mut found = find(measured, setup.command != "consume");
+    if measured.consumers_behind && found.failure.is_none() {
+        return name_consumers(measured, found);
+    }
     if setup.can_be_relaxed && measured.cluster.as_ref().is_some_and(|it| is_limited_by_flushes(it, found.resource)) {
         found.next = format!("{} {RELAXED_REMEDY}", found.next);
     }
     found
+}
+
+/// Adds the consumers to the verdict `found`, which names the resource that they were short of.
+fn name_consumers(measured: &Measurements, found: Limit) -> Limit {
+    let effect = match measured.producers_held {
+        Some(share) => format!("held the producers back for {} of the time", percent(share)),
+        None => format!("ended {} s behind", optional(measured.consumer_lag_s)),
+    };
+    let evidence = format!("The consumers were the limit: they {effect}. {}", found.evidence);
+    let is_outside_of_cluster = [Resource::Loadgen, Resource::Quota].contains(&found.resource);
+    Limit { resource: if is_outside_of_cluster { found.resource } else { Resource::Consumers }, evidence, ..found }
+}
+
+/// Returns the verdict on a sweep, from the step that has ended its rise.
+pub(crate) fn of_sweep(step: &RunResult) -> Limit {
+    if step.limit.resource != Resource::OfferedRate {
+        return step.limit.clone();
+    }
+    let Some(missed) = step.violated() else {
+        let next = "Let the sweep go on to higher rates; see --max-rate and --max-bytes.".into();
+        return Limit { next, ..step.limit.clone() };
+    };
+    let evidence = format!(
+        "At {} records/s, the condition '{}' was met with {}. {}",
+        optional(step.measured.offered_records_per_s),
+        missed.condition,
+        missed.actual,
+        overview(&step.measured)
+    );
+    let next = "Find the highest rate at any latency with a sweep without --fail-if.";
+    with_delay(&step.measured, limit(Resource::Goal, evidence, next))
+}
+
+/// Adds a cause of latency to the verdict on a run that kept up.
+fn with_delay(measured: &Measurements, verdict: Limit) -> Limit {
+    let delay = |it: &ClusterLoad| disk_at_iops_limit(it).or_else(|| lost_cpu(it, 0.0)).or_else(|| slow_replica(it));
+    let Some(found) = quota(measured).or_else(|| delay(measured.cluster.as_ref()?)) else { return verdict };
+    let evidence = format!("{} The latency could be lower: {}", verdict.evidence, found.evidence);
+    limit(verdict.resource, evidence, &found.next)
+}
+
+fn quota(measured: &Measurements) -> Option<Limit> {
+    let connections = Some(measured.throttled_connections()).filter(|mean| *mean >= THROTTLED_CONNECTIONS)?;
+    let evidence = format!("On average, quotas held back {} connections.", significant(connections));
+    Some(limit(Resource::Quota, evidence, "List the quotas with `corelog quota list`, or with kafka-configs.sh."))
 }
 
 /// Returns true if the latency or the number of durable writes held the run back, and not the bandwidth of a disk.
@@ -75,25 +125,19 @@ fn find(measured: &Measurements, has_producers: bool) -> Limit {
     }
     if measured.throughput.records == 0 {
         let evidence = "The run ended before it measured any record.".to_owned();
-        return limit(Resource::Unknown, evidence, "Run it for longer, or with a shorter --warmup.");
+        let unknown = || limit(Resource::Unknown, evidence, "Run it for longer, or with a shorter --warmup.");
+        return quota(measured).unwrap_or_else(unknown);
     }
     let overview = overview(measured);
     if let Some(rate) = measured.offered_records_per_s.filter(|_| measured.keeps_up()) {
         let evidence = format!("The cluster kept up with {} records/s. {overview}", whole(rate));
-        let delay =
-            |it: &ClusterLoad| disk_at_iops_limit(it).or_else(|| lost_cpu(it, 0.0)).or_else(|| slow_replica(it));
-        if let Some(found) = measured.cluster.as_ref().and_then(delay) {
-            let evidence = format!("{evidence} The latency could be lower: {}", found.evidence);
-            return limit(Resource::OfferedRate, evidence, &found.next);
-        }
-        return limit(Resource::OfferedRate, evidence, "Find the maximum with `loadgen sweep`, or raise --rate.");
+        let next = "Find the maximum with `loadgen sweep`, or raise --rate.";
+        return with_delay(measured, limit(Resource::OfferedRate, evidence, next));
+    }
+    if let Some(found) = quota(measured) {
+        return found;
     }
     let cluster = measured.cluster.as_ref();
-    if let Some(cluster) = cluster.filter(|cluster| cluster.throttled_connections >= 0.25) {
-        let evidence =
-            format!("On average, quotas held back {} connections.", significant(cluster.throttled_connections));
-        return limit(Resource::Quota, evidence, "List the quotas with `corelog quota list`.");
-    }
     let cpus = cluster.map(busy_cpus).unwrap_or_default();
     let cores = saturated_cores(&cpus).filter(|_| !measured.loadgen_saturated || cpus[0].0 >= measured.loadgen_busy);
     let lost = cluster.and_then(|cluster| lost_cpu(cluster, 0.0));
@@ -117,7 +161,11 @@ fn find(measured: &Measurements, has_producers: bool) -> Limit {
     };
     if !has_producers || measured.consumers_behind {
         let evidence = format!("No measured resource was saturated while the consumers read. {overview}");
-        return limit(Resource::Unknown, evidence, "Try more consumers, and look at the disk reads of the brokers.");
+        return limit(
+            Resource::Unknown,
+            evidence,
+            "Try more consumers or larger fetches, and look at the disk reads of the brokers.",
+        );
     }
     explain_latency(measured, cluster, &overview)
 }
@@ -127,6 +175,12 @@ fn explain_failure(measured: &Measurements, has_producers: bool) -> Limit {
     let first_message = || (Cause::Other, measured.failures.first.first().cloned().unwrap_or_default());
     let (cause, message) = measured.failures.cause.clone().unwrap_or_else(first_message);
     let may_be_full = [Cause::StorageError, Cause::NoResponse, Cause::TooFewReplicas, Cause::Interrupted];
+    if [Cause::NoResponse, Cause::NothingMeasured].contains(&cause)
+        && let Some(quota) = quota(measured)
+    {
+        let evidence = format!("{}. {}", capitalized(&message), quota.evidence);
+        return Limit { failure: Some(Cause::Quota), ..limit(Resource::Unknown, evidence, Cause::Quota.remedy()) };
+    }
     let (cause, evidence) = match has_producers && may_be_full.contains(&cause) && !measured.full_disks.is_empty() {
         true => (Cause::FullDisk, measured.full_disks.join(" ")),
         false => (cause, format!("{}.", capitalized(&message))),

@@ -5,15 +5,15 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
-use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
 use crate::failure::{Cause, Failure};
-use crate::histogram::Summary;
+use crate::histogram::{Latencies, Summary};
 use crate::host::Machine;
+use crate::thresholds::Threshold;
 
 /// Increases when a field is removed or changes its meaning, but not when one is added.
 pub(crate) const FORMAT_VERSION: u64 = 2;
@@ -117,8 +117,15 @@ pub(crate) struct Measurements {
     pub(crate) interrupted: bool,
     /// Whether a backlog kept growing. This is also one of the failures.
     pub(crate) overloaded: bool,
-    /// Whether that backlog was the consumers'.
+    /// Whether the consumers were the limit: they fell behind, or held the producers back.
     pub(crate) consumers_behind: bool,
+    /// The value of [`Row::consumer_lag_ms`] at the last acknowledgement.
+    pub(crate) consumer_lag_s: Option<f64>,
+    /// The share of the time in which producers waited for their consumers. `None` if nothing bounds the backlog.
+    pub(crate) producers_held: Option<f64>,
+    /// The time for which the brokers' quotas told connections to wait, summed over the connections and the whole run.
+    #[serde(default)]
+    pub(crate) throttled_s: f64,
     /// The share of the time in which loadgen's own threads ran or waited for a CPU.
     pub(crate) loadgen_busy: f64,
     /// The part of `loadgen_busy` in which the threads waited for a CPU.
@@ -131,7 +138,10 @@ pub(crate) struct Measurements {
     /// The acknowledged records; for `consume`, the consumed records.
     #[serde(flatten)]
     pub(crate) throughput: Throughput,
-    /// The sum over all subscriptions. This and `end_to_end` exist only if a run both produces and consumes.
+    /// The records that each subscription received on average, in the seconds of `throughput`. This, `consumed` and
+    /// `end_to_end` exist only if a run both produces and consumes. Results up to release 0.3.0 do not have this field.
+    pub(crate) delivered: Option<Throughput>,
+    /// The sum over all subscriptions, which includes the time after the producers had stopped.
     pub(crate) consumed: Option<Throughput>,
     /// `None` unless producers have compressed batches.
     pub(crate) compression: Option<Compression>,
@@ -159,7 +169,8 @@ pub(crate) struct Measurements {
     pub(crate) series: Vec<Row>,
     /// Four rows per second. Empty for long runs, and for `produce` and `consume` without `--html`.
     pub(crate) timeline: Vec<Row>,
-    #[serde(skip)]
+    /// Each second's histograms, without the warm-up. Only with `--hlog` or `--start-at`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) intervals: Vec<Interval>,
 }
 
@@ -169,12 +180,40 @@ impl Measurements {
         if self.timeline.is_empty() { &self.series } else { &self.timeline }
     }
 
-    /// Returns true if an open loop sustained its rate. A stall at the very end lowers the rate too, but unlike saturation
-    /// it leaves the median latency low.
+    /// Returns the rate that a run is judged by: the delivered records, or those of its only side.
+    pub(crate) fn headline(&self) -> &Throughput {
+        self.delivered.as_ref().unwrap_or(&self.throughput)
+    }
+
+    /// Returns true for a closed loop whose producers do not wait for their consumers.
+    pub(crate) fn is_unbounded(&self) -> bool {
+        self.delivered.is_some() && self.offered_records_per_s.is_none() && self.producers_held.is_none()
+    }
+
+    /// Returns true if an open loop sustained its rate.
     pub(crate) fn keeps_up(&self) -> bool {
-        let max_median_ms = self.throughput.seconds * 1e3 * (1.0 - SUSTAINED_SHARE) / 2.0;
-        let has_rate = self.throughput.records_per_s >= self.offered_records_per_s.map(|rate| rate * SUSTAINED_SHARE);
-        !self.overloaded && (has_rate || self.latency.p50_ms.is_some_and(|ms| ms < max_median_ms))
+        !self.overloaded && self.producers_keep_up() && self.consumers_keep_up()
+    }
+
+    pub(crate) fn producers_keep_up(&self) -> bool {
+        self.sustains(&self.throughput, &self.latency)
+    }
+
+    pub(crate) fn consumers_keep_up(&self) -> bool {
+        self.delivered.as_ref().zip(self.end_to_end.as_ref()).is_none_or(|(rate, latency)| self.sustains(rate, latency))
+    }
+
+    /// A stall at the very end lowers a rate too, but unlike saturation it leaves the median latency low.
+    fn sustains(&self, reached: &Throughput, latency: &Summary) -> bool {
+        let max_median_ms = reached.seconds * 1e3 * (1.0 - SUSTAINED_SHARE) / 2.0;
+        let has_rate = reached.records_per_s >= self.offered_records_per_s.map(|rate| rate * SUSTAINED_SHARE);
+        has_rate || latency.p50_ms.is_some_and(|ms| ms < max_median_ms)
+    }
+
+    /// Returns the mean number of connections that a quota held back. With `acks=0`, only a broker's statistics tell.
+    pub(crate) fn throttled_connections(&self) -> f64 {
+        let told = per(self.throttled_s, self.warmup_s + self.throughput.seconds).unwrap_or(0.0);
+        told.max(self.cluster.as_ref().map_or(0.0, |cluster| cluster.throttled_connections))
     }
 
     /// Returns true if the run has a failure other than a rate that was too high.
@@ -183,7 +222,7 @@ impl Measurements {
     }
 
     pub(crate) fn longest_gap_s(&self) -> f64 {
-        self.gaps.iter().map(|gap| gap.to_s - gap.from_s).fold(0.0, f64::max)
+        self.gaps.iter().map(Gap::seconds).fold(0.0, f64::max)
     }
 }
 
@@ -403,6 +442,9 @@ pub(crate) enum Resource {
     StolenTime,
     CpuQuota,
     SlowReplica,
+    Consumers,
+    /// A `--fail-if` condition has ended a sweep.
+    Goal,
     OfferedRate,
     Unknown,
 }
@@ -421,6 +463,8 @@ impl Resource {
             Resource::StolenTime => "stolen time",
             Resource::CpuQuota => "a CPU quota",
             Resource::SlowReplica => "a slow replica",
+            Resource::Consumers => "the consumers",
+            Resource::Goal => "the goal of --fail-if",
             Resource::OfferedRate => "the offered rate",
             Resource::Unknown => "unknown",
         }
@@ -441,18 +485,46 @@ pub(crate) struct Row {
     pub(crate) in_flight: u64,
     /// How far the slowest producer is behind its schedule.
     pub(crate) lag_ms: f64,
+    /// The sum over all subscriptions.
     pub(crate) consumed_per_s: Option<f64>,
+    /// The mean of the subscriptions.
+    pub(crate) delivered_per_s: Option<f64>,
+    /// How long ago the producers had written as many records as each subscription has now read.
+    pub(crate) consumer_lag_ms: Option<f64>,
     pub(crate) end_to_end_p99_ms: Option<f64>,
     pub(crate) broker_cores: Option<f64>,
     pub(crate) own_cores: Option<f64>,
 }
 
-/// A period in which at least one partition had records to write but got no acknowledgement.
+/// A period in which one partition had records to write but got no acknowledgement.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct Gap {
     pub(crate) from_s: f64,
     pub(crate) to_s: f64,
     pub(crate) cause: String,
+}
+
+impl Gap {
+    pub(crate) fn seconds(&self) -> f64 {
+        self.to_s - self.from_s
+    }
+
+    /// Adds this gap to `gaps`, which are ordered by their end.
+    ///
+    /// Many partitions report one event, each with slightly different times. If two gaps overlap for more than half of
+    /// the shorter one, only the longer one stays. Gaps are never joined, because no record has waited for both.
+    pub(crate) fn add_to(self, gaps: &mut Vec<Gap>) {
+        let is_same_event = |other: &Gap| {
+            let overlap = self.to_s.min(other.to_s) - self.from_s.max(other.from_s);
+            overlap * 2.0 > self.seconds().min(other.seconds())
+        };
+        let mut recent = gaps.split_off(gaps.partition_point(|other| other.to_s <= self.from_s));
+        if !recent.iter().any(|other| is_same_event(other) && other.seconds() >= self.seconds()) {
+            recent.retain(|other| !is_same_event(other));
+            recent.insert(recent.partition_point(|other| other.to_s <= self.to_s), self);
+        }
+        gaps.extend(recent);
+    }
 }
 
 /// The period in which the consumers read their backlog.
@@ -463,13 +535,40 @@ pub(crate) struct CatchUp {
     pub(crate) bytes: u64,
 }
 
+/// The latencies that a run measures.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Metric {
+    Produce,
+    EndToEnd,
+    SchedulingDelay,
+}
+
+impl Metric {
+    pub(crate) const ALL: [Metric; 3] = [Metric::Produce, Metric::EndToEnd, Metric::SchedulingDelay];
+
+    pub(crate) fn name(self) -> &'static str {
+        ["produce", "end-to-end", "scheduling-delay"][self as usize]
+    }
+}
+
 /// One line of an HdrHistogram interval log.
+#[derive(Serialize, Deserialize)]
 pub(crate) struct Interval {
-    pub(crate) tag: &'static str,
-    pub(crate) start: Duration,
-    pub(crate) length: Duration,
+    pub(crate) metric: Metric,
+    pub(crate) start_s: f64,
+    pub(crate) length_s: f64,
     pub(crate) max_ms: f64,
+    /// From [`Latencies::encode`], which takes a hundredth of the memory.
     pub(crate) histogram: String,
+}
+
+impl Interval {
+    /// Returns `None` if there are no samples.
+    pub(crate) fn new(metric: Metric, start_s: f64, length_s: f64, latencies: &Latencies) -> Option<Interval> {
+        let max_ms = latencies.percentile_ms(100.0)?;
+        Some(Interval { metric, start_s, length_s, max_ms, histogram: latencies.encode() })
+    }
 }
 
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -503,6 +602,37 @@ pub(crate) struct ThresholdResult {
     /// The measured value with its unit.
     pub(crate) actual: String,
     pub(crate) violated: bool,
+    /// The condition's limit and the measured value, if they are latencies.
+    pub(crate) limit_ms: Option<f64>,
+    pub(crate) actual_ms: Option<f64>,
+}
+
+impl RunResult {
+    /// Evaluates further `--fail-if` conditions.
+    pub(crate) fn check(&mut self, thresholds: &[Threshold]) {
+        self.thresholds.extend(thresholds.iter().map(|threshold| threshold.evaluate(&self.measured)));
+        self.ok = self.measured.failures.count == 0 && self.violated().is_none();
+    }
+
+    /// Returns the first `--fail-if` condition that was met.
+    pub(crate) fn violated(&self) -> Option<&ThresholdResult> {
+        self.thresholds.iter().find(|threshold| threshold.violated)
+    }
+
+    /// Returns the latency that the field `latency` holds.
+    pub(crate) fn main_metric(&self) -> Metric {
+        if self.setup.command == "consume" { Metric::EndToEnd } else { Metric::Produce }
+    }
+
+    /// Says what [`Measurements::headline`] counts.
+    pub(crate) fn rate_is(&self) -> &'static str {
+        match (&self.measured.delivered, &self.measured.consumed) {
+            _ if self.setup.command == "consume" => "consumed records",
+            (Some(_), _) => "delivered records",
+            (None, Some(_)) => "acknowledged records, however far its consumers were behind",
+            (None, None) => "acknowledged records, without consumers",
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -527,6 +657,11 @@ pub(crate) struct Step {
 }
 
 impl Step {
+    /// Returns the offered records per second.
+    pub(crate) fn offered(&self) -> f64 {
+        self.run.measured.offered_records_per_s.unwrap_or(0.0)
+    }
+
     /// Returns true if the step ran to its end, and was not sustained.
     pub(crate) fn is_saturated(&self) -> bool {
         !self.sustained && !self.run.measured.interrupted
@@ -571,5 +706,24 @@ impl Saved {
             return Ok(Saved::Sweep(serde_json::from_value(json)?));
         }
         Ok(Saved::Run(serde_json::from_value(json)?))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn listed(periods: &[(f64, f64)]) -> Vec<(f64, f64)> {
+        let mut gaps = Vec::new();
+        periods.iter().for_each(|&(from_s, to_s)| Gap { from_s, to_s, cause: String::new() }.add_to(&mut gaps));
+        gaps.iter().map(|gap| (gap.from_s, gap.to_s)).collect()
+    }
+
+    #[test]
+    fn gaps_of_one_event_count_once_and_others_are_not_joined() {
+        assert_eq!(listed(&[(1.0, 1.5), (1.0, 2.0), (1.1, 2.05), (1.0, 3.0), (2.5, 3.1)]), [(1.0, 3.0)]);
+        let in_turn = [(0.0, 1.2), (1.0, 2.2), (2.0, 3.2)];
+        assert_eq!(listed(&in_turn), in_turn);
+        assert_eq!(listed(&[(5.0, 6.0), (0.0, 1.0)]), [(0.0, 1.0), (5.0, 6.0)]);
     }
 }

@@ -25,24 +25,28 @@ fn shards(survey: &Survey) -> Vec<usize> {
 }
 
 /// Raises the numbers of partitions, producers and consumers. `per_broker` replaces the brokers' numbers of shards.
-pub(crate) fn fit_clients(workload: &mut Workload, survey: &Survey, per_broker: Option<usize>) {
+/// The numbers can be divided among `processes`.
+pub(crate) fn fit_clients(workload: &mut Workload, survey: &Survey, per_broker: Option<usize>, processes: usize) {
     let shards = shards(survey);
     let per_broker = per_broker.or(shards.iter().copied().max()).unwrap_or(1).clamp(1, MAX_SHARDS);
     // The brokers get equal numbers of partitions, so the largest one decides.
     let total = per_broker * shards.len().max(1);
     let topics = workload.topics;
+    let parts = if topics.is_multiple_of(processes) { 1 } else { processes };
     if !workload.is_overridden("partitionsPerTopic") {
         let partitions = (workload.partitions_per_topic as usize).max((total * PARTITIONS_PER_SHARD).div_ceil(topics));
-        let partitions = if topics == 1 { partitions.next_multiple_of(total) } else { partitions };
+        let partitions = partitions.next_multiple_of(if topics == 1 { total * parts } else { parts });
         workload.partitions_per_topic = i32::try_from(partitions).unwrap_or(i32::MAX);
     }
     if !workload.is_overridden("producersPerTopic") {
-        workload.producers_per_topic =
-            workload.producers_per_topic.max((per_broker * PRODUCERS_PER_SHARD).div_ceil(topics));
+        workload.producers_per_topic = workload
+            .producers_per_topic
+            .max((per_broker * PRODUCERS_PER_SHARD).div_ceil(topics))
+            .next_multiple_of(parts);
     }
     if !workload.is_overridden("consumerPerSubscription") {
         let consumers = per_broker.div_ceil(topics).min(workload.partitions_per_topic as usize);
-        workload.consumer_per_subscription = workload.consumer_per_subscription.max(consumers);
+        workload.consumer_per_subscription = workload.consumer_per_subscription.max(consumers).next_multiple_of(parts);
     }
 }
 
@@ -102,7 +106,7 @@ mod tests {
 
     fn sizes(survey: &Survey, overrides: &[(String, String)]) -> (i32, usize, usize) {
         let mut workload = Workload::load("throughput", overrides).unwrap();
-        fit_clients(&mut workload, survey, None);
+        fit_clients(&mut workload, survey, None, 1);
         (workload.partitions_per_topic, workload.producers_per_topic, workload.consumer_per_subscription)
     }
 

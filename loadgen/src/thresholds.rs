@@ -8,73 +8,120 @@ use crate::histogram::Summary;
 use crate::result::{Measurements, ThresholdResult};
 use crate::values::{parse_duration, parse_rate, parse_size};
 
-/// A latency metric holds an index into [`Summary::NAMES`].
+/// The subject of a condition. A latency holds an index into [`Summary::NAMES`].
 #[derive(Debug, Clone, Copy)]
-enum Metric {
+pub(crate) enum Quantity {
     Latency(usize),
     EndToEnd(usize),
     SchedulingDelay(usize),
     Gap,
     Rate,
     Throughput,
+    Cpu,
 }
 
-/// A condition such as `p99>10ms`.
+impl Quantity {
+    pub(crate) fn is_latency(self) -> bool {
+        matches!(self, Quantity::Latency(_) | Quantity::EndToEnd(_) | Quantity::SchedulingDelay(_))
+    }
+
+    /// Returns the value in the unit of [`Quantity::describe`], if it was measured.
+    pub(crate) fn of(self, measured: &Measurements) -> Option<f64> {
+        match self {
+            Quantity::Latency(index) => measured.latency.values()[index],
+            Quantity::EndToEnd(index) => measured.end_to_end.as_ref()?.values()[index],
+            Quantity::SchedulingDelay(index) => measured.scheduling_delay.as_ref()?.values()[index],
+            Quantity::Gap => Some(measured.longest_gap_s() * 1e3),
+            Quantity::Rate => measured.headline().records_per_s,
+            Quantity::Throughput => measured.headline().mb_per_s,
+            Quantity::Cpu => measured.broker_cpu.as_ref()?.per_gb,
+        }
+    }
+
+    pub(crate) fn describe(self, value: f64) -> String {
+        let unit = match self {
+            Quantity::Rate => "records/s",
+            Quantity::Throughput => "MB/s",
+            Quantity::Cpu => "CPU-s/GB",
+            _ => "ms",
+        };
+        format!("{} {unit}", significant(value))
+    }
+}
+
+/// A quantity, a direction and a limit.
 #[derive(Debug, Clone)]
-pub(crate) struct Threshold {
-    text: String,
-    metric: Metric,
-    fails_above: bool,
-    /// In milliseconds, records/s or MB/s.
+pub(crate) struct Condition {
+    pub(crate) text: String,
+    pub(crate) quantity: Quantity,
+    pub(crate) fails_above: bool,
     limit: f64,
 }
 
-impl FromStr for Threshold {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Threshold, String> {
+impl Condition {
+    /// `parse_limit` gets the text after the `<` or `>`.
+    pub(crate) fn parse(
+        text: &str,
+        parse_limit: impl FnOnce(Quantity, &str) -> Result<f64, String>,
+    ) -> Result<Condition, String> {
         let (name, limit) = text.split_once(['<', '>']).ok_or("expected a condition in quotes, such as 'p99>10ms'")?;
-        let (name, limit) = (name.trim(), limit.trim());
+        let name = name.trim();
         let statistic = |wanted| {
             Summary::NAMES.iter().position(|&known| known == wanted).ok_or_else(|| {
                 let names = Summary::NAMES.join(", ");
                 format!("expected rate, throughput, gap, or one of {names} with an optional prefix e2e. or delay.")
             })
         };
-        let metric = match (name, name.split_once('.')) {
-            ("gap", _) => Metric::Gap,
-            ("rate", _) => Metric::Rate,
-            ("throughput", _) => Metric::Throughput,
-            (_, Some(("e2e", rest))) => Metric::EndToEnd(statistic(rest)?),
-            (_, Some(("delay", rest))) => Metric::SchedulingDelay(statistic(rest)?),
-            _ => Metric::Latency(statistic(name)?),
+        let quantity = match (name, name.split_once('.')) {
+            ("gap", _) => Quantity::Gap,
+            ("rate", _) => Quantity::Rate,
+            ("throughput", _) => Quantity::Throughput,
+            ("cpu", _) => Quantity::Cpu,
+            (_, Some(("e2e", rest))) => Quantity::EndToEnd(statistic(rest)?),
+            (_, Some(("delay", rest))) => Quantity::SchedulingDelay(statistic(rest)?),
+            _ => Quantity::Latency(statistic(name)?),
         };
-        let limit = match metric {
-            Metric::Rate => parse_rate(limit)?,
-            _ if limit.parse::<f64>().is_ok() => return Err("the limit needs a unit, as in 10ms or 100MB".into()),
-            Metric::Throughput => parse_size::<u64>(limit.trim_end_matches("/s"))? as f64 / 1e6,
-            _ => parse_duration(limit)?.as_secs_f64() * 1e3,
+        let limit = parse_limit(quantity, limit.trim())?;
+        Ok(Condition { text: text.to_owned(), quantity, fails_above: text.contains('>'), limit })
+    }
+
+    pub(crate) fn is_met_by(&self, value: f64) -> bool {
+        if self.fails_above { value > self.limit } else { value < self.limit }
+    }
+}
+
+/// A condition on one run, such as `p99>10ms`. Its limit has the unit of [`Quantity::describe`].
+#[derive(Debug, Clone)]
+pub(crate) struct Threshold(pub(crate) Condition);
+
+impl FromStr for Threshold {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Threshold, String> {
+        let parse_limit = |quantity, limit: &str| match quantity {
+            _ if limit.ends_with('%') => Err("a limit in percent needs a baseline; use `loadgen compare`".into()),
+            Quantity::Cpu => Err("cpu needs a limit in percent, as in `loadgen compare --fail-if 'cpu>+5%'`".into()),
+            Quantity::Rate => parse_rate(limit),
+            _ if limit.parse::<f64>().is_ok() => Err("the limit needs a unit, as in 10ms or 100MB".into()),
+            Quantity::Throughput => Ok(parse_size::<u64>(limit.trim_end_matches("/s"))? as f64 / 1e6),
+            _ => Ok(parse_duration(limit)?.as_secs_f64() * 1e3),
         };
-        Ok(Threshold { text: text.to_owned(), metric, fails_above: text.contains('>'), limit })
+        Condition::parse(text, parse_limit).map(Threshold)
     }
 }
 
 impl Threshold {
     /// A value that was not measured violates the threshold, so that a gate cannot pass by accident.
     pub(crate) fn evaluate(&self, measured: &Measurements) -> ThresholdResult {
-        let of = |summary: Option<&Summary>, index: usize| (summary.and_then(|summary| summary.values()[index]), "ms");
-        let (value, unit) = match self.metric {
-            Metric::Latency(index) => of(Some(&measured.latency), index),
-            Metric::EndToEnd(index) => of(measured.end_to_end.as_ref(), index),
-            Metric::SchedulingDelay(index) => of(measured.scheduling_delay.as_ref(), index),
-            Metric::Gap => (Some(measured.longest_gap_s() * 1e3), "ms"),
-            Metric::Rate => (measured.throughput.records_per_s, "records/s"),
-            Metric::Throughput => (measured.throughput.mb_per_s, "MB/s"),
-        };
+        let Condition { text, quantity, limit, .. } = &self.0;
+        let value = quantity.of(measured);
+        let [limit_ms, actual_ms] = if quantity.is_latency() { [Some(*limit), value] } else { [None; 2] };
         ThresholdResult {
-            condition: self.text.clone(),
-            actual: value.map_or("too few samples".into(), |value| format!("{} {unit}", significant(value))),
-            violated: value.is_none_or(|value| if self.fails_above { value > self.limit } else { value < self.limit }),
+            condition: text.clone(),
+            actual: value.map_or("too few samples".into(), |value| quantity.describe(value)),
+            violated: value.is_none_or(|value| self.0.is_met_by(value)),
+            limit_ms,
+            actual_ms,
         }
     }
 }
@@ -98,7 +145,7 @@ mod tests {
         for text in ["p99>12.5ms", "e2e.p99.9>1s", "rate<30000", "throughput<30MB", "gap>0s"] {
             assert!(!violated(text), "{text}");
         }
-        for text in ["p99", "p98>1ms", "p99>10", "p99>fast", "e2e.rate<1"] {
+        for text in ["p99", "p98>1ms", "p99>10", "p99>fast", "e2e.rate<1", "p99>+10%"] {
             assert!(text.parse::<Threshold>().is_err(), "{text}");
         }
     }

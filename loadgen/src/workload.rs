@@ -1,6 +1,7 @@
 //! Workloads: the file format of the OpenMessaging benchmark, extended with client settings, and the built-in files.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Read;
 use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
@@ -12,6 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value};
 use wire::record::Codec;
 
+use crate::load::consumer::ConsumerSettings;
 use crate::load::payload::{BatchFormat, Filler, records_per_batch};
 use crate::load::producer::{Batching, Partitioner, ProducerSettings};
 use crate::load::schedule::Arrival;
@@ -40,6 +42,9 @@ pub(crate) const BUILT_IN: &[(&str, &str)] = built_in![
 const BUILT_IN_MAX_BYTES: u64 = 2_000_000_000;
 /// Maximum number of producers and consumers in one process.
 pub(crate) const MAX_CLIENTS: usize = 10_000;
+const MAX_FILE_BYTES: usize = 1 << 20;
+/// The pairs of keys that set the same value. The first is from the OpenMessaging benchmark, and is in minutes.
+const MINUTE_KEYS: [(&str, &str); 2] = [("testDurationMinutes", "duration"), ("warmupDurationMinutes", "warmup")];
 /// Number of distinct keys, as in the OpenMessaging benchmark.
 const KEYS: u64 = 10_000;
 
@@ -78,6 +83,14 @@ pub(crate) struct Workload {
     pub(crate) consumer_groups: bool,
     #[serde(rename = "consumerBacklogSizeGB")]
     pub(crate) consumer_backlog_size_gb: f64,
+    pub(crate) max_consumer_lag: Lag,
+    #[serde(deserialize_with = "size")]
+    fetch_max_bytes: i32,
+    #[serde(deserialize_with = "size")]
+    max_partition_fetch_bytes: i32,
+    #[serde(deserialize_with = "size")]
+    fetch_min_bytes: i32,
+    fetch_max_wait: Time,
     pub(crate) duration: Time,
     pub(crate) warmup: Time,
     /// Zero means no limit.
@@ -127,6 +140,11 @@ impl Default for Workload {
             consumer_per_subscription: 1,
             consumer_groups: true,
             consumer_backlog_size_gb: 0.0,
+            max_consumer_lag: Lag(Some(Duration::from_millis(500))),
+            fetch_max_bytes: 50 << 20,
+            max_partition_fetch_bytes: 1 << 20,
+            fetch_min_bytes: 1,
+            fetch_max_wait: Time(Duration::from_millis(500)),
             duration: Time(Duration::from_secs(10)),
             warmup: Time(Duration::from_secs(2)),
             max_bytes: 0,
@@ -149,23 +167,28 @@ impl Workload {
     /// Loads a built-in workload or a file, and replaces the keys in `overrides` with their YAML values.
     pub(crate) fn load(source: &str, overrides: &[(String, String)]) -> Result<Workload> {
         let name = Path::new(source).file_stem().unwrap_or_default().to_string_lossy().into_owned();
-        let (text, max_bytes) = match built_in(source) {
-            Some(text) => (text.to_owned(), BUILT_IN_MAX_BYTES),
+        let (text, max_bytes): (Box<dyn Read>, _) = match built_in(source) {
+            Some(text) => (Box::new(text.as_bytes()), BUILT_IN_MAX_BYTES),
             None => {
                 let unknown =
                     || format!("{source:?} is neither a built-in workload (see `loadgen list`) nor a readable file");
-                (std::fs::read_to_string(source).with_context(unknown)?, 0)
+                (Box::new(open(Path::new(source)).with_context(unknown)?), 0)
             }
         };
-        let workload = Workload { name, max_bytes, ..Workload::default() }.merge(&text, overrides);
-        let mut workload = workload.with_context(|| format!("workload {source}"))?;
-        workload.read_payload_file(Path::new(source));
-        Ok(workload)
+        let load = || {
+            let mut workload = Workload { name, max_bytes, ..Workload::default() }.merge(text, overrides)?;
+            workload.read_payload_file(Path::new(source))?;
+            anyhow::Ok(workload)
+        };
+        load().with_context(|| format!("workload {source}"))
     }
 
-    fn merge(self, text: &str, overrides: &[(String, String)]) -> Result<Workload> {
-        let file: Value = serde_norway::from_str(text)?;
+    fn merge(self, text: impl Read, overrides: &[(String, String)]) -> Result<Workload> {
+        let file = parse_yaml(text)?;
         let file = file.as_object().context("expected lines of the form `key: value`")?;
+        for (minutes, key) in MINUTE_KEYS {
+            ensure!(!file.contains_key(minutes) || !file.contains_key(key), "found {key} and {minutes}; remove one");
+        }
         let mut keys = self.to_keys();
         if file.contains_key("testDurationMinutes") {
             // The default of the OpenMessaging benchmark.
@@ -175,7 +198,7 @@ impl Workload {
             set_key(&mut keys, key, value.clone())?;
         }
         for (key, value) in overrides {
-            set_key(&mut keys, key, serde_norway::from_str(value).with_context(|| format!("--set {key}"))?)?;
+            set_key(&mut keys, key, parse_yaml(value.as_bytes()).with_context(|| format!("--set {key}"))?)?;
         }
         let mut workload: Workload = serde_json::from_value(keys.into())?;
         workload.overridden.extend(overrides.iter().map(|(key, _)| key.clone()));
@@ -196,14 +219,16 @@ impl Workload {
     }
 
     /// OpenMessaging's paths are relative to its repository, so this also looks in the workload's parent directories.
-    fn read_payload_file(&mut self, workload: &Path) {
-        let Some(name) = self.payload_file.as_ref().filter(|_| !self.use_randomized_payloads) else { return };
-        #[allow(clippy::disallowed_methods, reason = "read before the run")]
-        let read = |directory: &Path| std::fs::read(directory.join(name)).ok();
-        self.payload_bytes = read(Path::new("")).or_else(|| workload.ancestors().find_map(read)).unwrap_or_default();
-        if self.payload_bytes.is_empty() {
-            self.warnings.push(format!("cannot read payloadFile {name}; using generated data of the same size"));
-        }
+    fn read_payload_file(&mut self, workload: &Path) -> Result<()> {
+        let Some(name) = self.payload_file.as_ref().filter(|_| !self.use_randomized_payloads) else { return Ok(()) };
+        let found = workload.ancestors().map(|directory| directory.join(name)).find(|path| path.exists());
+        let path = found.filter(|_| !Path::new(name).exists()).unwrap_or_else(|| name.into());
+        let read =
+            open(&path).and_then(|file| file.take(self.message_size as u64).read_to_end(&mut self.payload_bytes));
+        let remedy = "correct it, or use generated data with --set payloadFile=null";
+        let bytes = read.map_err(|error| anyhow!("cannot read payloadFile {name}: {error}; {remedy}"))?;
+        ensure!(bytes > 0, "payloadFile {name} is empty; {remedy}");
+        Ok(())
     }
 
     pub(crate) fn validate(&self) -> Result<()> {
@@ -215,10 +240,12 @@ impl Workload {
         ensure!(clients <= MAX_CLIENTS, "needs {clients} producers and consumers, but loadgen supports {MAX_CLIENTS}");
         ensure!((0.0..=1.0).contains(&self.random_bytes_ratio), "randomBytesRatio must be between 0 and 1");
         ensure!(self.consumer_backlog_size_gb >= 0.0, "consumerBacklogSizeGB must not be negative");
+        ensure!(self.consumer_backlog_size_gb == 0.0 || consumers > 0, "consumerBacklogSizeGB needs a subscription");
         ensure!(
-            self.consumer_backlog_size_gb == 0.0 || consumers > 0 && self.producer_rate > 0.0,
-            "consumerBacklogSizeGB needs a subscription and a producerRate"
+            self.fetch_max_bytes > 0 && self.max_partition_fetch_bytes > 0,
+            "fetchMaxBytes and maxPartitionFetchBytes must be above 0"
         );
+        ensure!(self.fetch_max_wait.0.as_millis() <= i32::MAX as u128, "fetchMaxWait must be at most 24 days");
         ensure!(!self.duration.0.is_zero(), "the duration must be above 0");
         ensure!(self.max_bytes == 0 || self.max_bytes >= self.message_size as u64, "maxBytes is less than one record");
         self.producer_settings().validate()
@@ -226,7 +253,6 @@ impl Workload {
 
     /// Reduces the workload to the part of one of `processes`. Each process has topics of its own.
     pub(crate) fn split(&mut self, processes: u16) -> Result<()> {
-        ensure!(!self.auto_size, "--split needs a workload of a fixed size; omit it, or add --set autoSize=false");
         let parts = usize::from(processes);
         let divide = |key: &str, count: usize| -> Result<usize> {
             ensure!(
@@ -273,13 +299,37 @@ impl Workload {
     /// Fits the backlog into the run: by adding the time to write it if `may_extend`, and otherwise by reducing it.
     pub(crate) fn fit_backlog(&mut self, may_extend: bool) {
         let backlog = self.backlog_bytes();
-        if backlog > 0 && may_extend {
+        if backlog > 0 && may_extend && self.producer_rate > 0.0 {
             self.duration.0 +=
                 Duration::from_secs((backlog as f64 / self.bytes_per_s()).ceil() as u64).min(MAX_DURATION);
         }
         if let Some(volume) = self.expected_bytes().filter(|&volume| backlog > volume) {
             self.consumer_backlog_size_gb *= volume as f64 / backlog as f64 / 2.0;
             self.warnings.push("the run is too short for its backlog; using half of the run's volume instead".into());
+        }
+    }
+
+    /// Returns the lag at which the producers wait for the consumers, with the delays that the workload itself asks for.
+    /// Returns `None` if they never wait.
+    pub(crate) fn max_lag(&self) -> Option<Duration> {
+        if self.producer_rate > 0.0 || self.subscriptions_per_topic == 0 || self.backlog_bytes() > 0 {
+            return None;
+        }
+        let fetch_wait = if self.fetch_min_bytes > 1 { self.fetch_max_wait.0 } else { Duration::ZERO };
+        Some(self.max_consumer_lag.0? + fetch_wait + self.transaction_interval.map_or(Duration::ZERO, |time| time.0))
+    }
+
+    pub(crate) fn consumer_settings(&self) -> ConsumerSettings {
+        ConsumerSettings {
+            max_bytes: self.fetch_max_bytes,
+            partition_max_bytes: self.max_partition_fetch_bytes,
+            min_bytes: self.fetch_min_bytes,
+            max_wait_ms: self.fetch_max_wait.0.as_millis() as i32,
+            read_committed: self.transaction_interval.is_some(),
+            sessions: true,
+            samples_records: true,
+            max_records: None,
+            retries: true,
         }
     }
 
@@ -319,16 +369,36 @@ impl Workload {
     }
 }
 
+#[expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "read before the run")]
+fn open(path: &Path) -> std::io::Result<std::fs::File> {
+    std::fs::File::open(path)
+}
+
+/// Rejects repeated keys, deep nesting and more than [`MAX_FILE_BYTES`].
+fn parse_yaml(text: impl Read) -> Result<Value> {
+    let budget = serde_saphyr::budget! { max_reader_input_bytes: Some(MAX_FILE_BYTES) };
+    let options = serde_saphyr::options! { budget: budget, strict_booleans: true, with_snippet: false };
+    let parsed = serde_saphyr::from_reader_with_options(text, options);
+    parsed.map_err(|error| anyhow!("{}", error.render_with_formatter(&serde_saphyr::UserMessageFormatter)))
+}
+
 /// Replaces the value of a known key. Checks the value by itself, so that an error can name the key.
 fn set_key(keys: &mut Map<String, Value>, key: &str, value: Value) -> Result<()> {
     let minutes =
         || value.as_f64().map(|minutes| Value::from(minutes * 60.0)).with_context(|| format!("{key} must be a number"));
     let (target, value) = match key {
-        "testDurationMinutes" => ("duration", minutes()?),
-        "warmupDurationMinutes" => ("warmup", minutes()?),
-        // Every record of a batch has its own payload, and the consumers always read the whole backlog.
-        "randomizedPayloadPoolSize" | "backlogDrainRatio" => return Ok(()),
-        _ => (key, value),
+        // Every record of a batch has its own payload, the consumers always read the whole backlog, and the reports
+        // have a row for every second.
+        "randomizedPayloadPoolSize" | "backlogDrainRatio" | "sampleRateMillis" => return Ok(()),
+        "existingTopicList" | "existingProduceTopicList" | "existingConsumeTopicList" | "consumerOnly" => {
+            let is_unused = value.is_null() || value == false || value.as_array().is_some_and(Vec::is_empty);
+            ensure!(is_unused, "{key} is not supported; use `loadgen produce` and `loadgen consume` for one side");
+            return Ok(());
+        }
+        _ => match MINUTE_KEYS.iter().find(|(known, _)| *known == key) {
+            Some((_, target)) => (*target, minutes()?),
+            None => (key, value),
+        },
     };
     if !keys.contains_key(target) {
         let common_prefix =
@@ -374,6 +444,30 @@ impl Serialize for Time {
 impl<'de> Deserialize<'de> for Time {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Time, D::Error> {
         parse_duration(&Scalar::deserialize(deserializer)?.0).map(Time).map_err(Error::custom)
+    }
+}
+
+/// A duration above zero, or `unbounded`.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Lag(pub(crate) Option<Duration>);
+
+impl Serialize for Lag {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            Some(duration) => Time(duration).serialize(serializer),
+            None => serializer.serialize_str("unbounded"),
+        }
+    }
+}
+
+impl<'de> Deserialize<'de> for Lag {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Lag, D::Error> {
+        let text = Scalar::deserialize(deserializer)?.0;
+        match parse_duration(&text) {
+            Ok(duration) if !duration.is_zero() => Ok(Lag(Some(duration))),
+            _ if text == "unbounded" => Ok(Lag(None)),
+            _ => Err(Error::custom("expected a duration above 0, such as 500ms, or unbounded")),
+        }
     }
 }
 
@@ -490,7 +584,7 @@ mod tests {
         let text = "name: 2 topics\ntopics: 2\nkeyDistributor: \"RANDOM_NANO\"\nmessageSize: 1024\n\
             useRandomizedPayloads: true\nrandomBytesRatio: 0.5\nrandomizedPayloadPoolSize: 1000\n\
             producerRate: 1024\nconsumerBacklogSizeGB: 1\ntestDurationMinutes: 5\n";
-        let mut workload = Workload::default().merge(text, &[("topics".into(), "3".into())]).unwrap();
+        let mut workload = Workload::default().merge(text.as_bytes(), &[("topics".into(), "3".into())]).unwrap();
         assert_eq!((workload.topics, workload.warmup.0.as_secs(), workload.duration.0.as_secs()), (3, 60, 300));
         assert!(matches!(workload.producer_settings().format.filler, Filler::PartlyRandom(0.5)));
         let mut fixed = workload.clone();

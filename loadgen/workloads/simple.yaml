@@ -30,6 +30,11 @@ subscriptionsPerTopic: 1            # each subscription reads every record
 consumerPerSubscription: 1
 # consumerGroups: true              # false assigns partitions without a coordinator
 # consumerBacklogSizeGB: 0          # consumers start after this volume
+# maxConsumerLag: 500ms             # a closed loop waits for consumers that are further behind; or unbounded
+# fetchMaxBytes: 50MiB              # this and the next three keys have the Java client's defaults
+# maxPartitionFetchBytes: 1MiB
+# fetchMinBytes: 1
+# fetchMaxWait: 500ms
 
 duration: 10s                       # or testDurationMinutes
 warmup: 2s                          # or warmupDurationMinutes

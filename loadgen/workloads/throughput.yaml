@@ -1,4 +1,4 @@
-description: "As many 1 KiB records as the cluster accepts (closed loop)"
+description: "As many 1 KiB records as the cluster delivers (closed loop)"
 autoSize: true
 partitionsPerTopic: 12
 messageSize: 1KiB

@@ -1,4 +1,4 @@
-"""Checks loadgen against real brokers. With --kafka, `workloads`, `pages` and `p50` use Apache Kafka.
+"""Checks loadgen against real brokers. With --kafka, those that take `address` use Apache Kafka.
 
 The manual checks need a quiet machine and release builds; run them after a change to loadgen's measurements or
 verdicts. To keep the results, pages and screenshots, add `--basetemp NEW_FOLDER -o tmp_path_retention_policy=all`.
@@ -26,6 +26,8 @@ from local_cluster import AUTHORIZER, LocalCluster
 
 pytestmark = pytest.mark.measuring
 NO_REBALANCE_DELAY = "group.initial.rebalance.delay.ms=0"
+PROMPT_RETENTION = ["log.retention.check.interval.ms=1000", "log.segment.delete.delay.ms=0",
+                    "log.initial.task.delay.ms=0"]
 BRIEF = "--rate 1000 --duration 1s"
 ONE_CORE = f"--cores {min(os.sched_getaffinity(0))} --memory 512MiB --set {NO_REBALANCE_DELAY}"
 # The first of the 30 ports that scripts/cluster.sh needs.
@@ -78,10 +80,11 @@ def metadata(address):
 def address(pytestconfig, cleanup):
     """The address of a new Corelog or Kafka."""
     if not pytestconfig.option.kafka:
-        return cleanup.enter_context(running_node(ONE_CORE)).address
+        return cleanup.enter_context(running_node(" --set ".join([ONE_CORE, *PROMPT_RETENTION]))).address
     port = free_port()
     address = f"127.0.0.1:{port}"
-    settings = ["offsets.topic.num.partitions=4", "transaction.state.log.num.partitions=4", NO_REBALANCE_DELAY]
+    settings = ["offsets.topic.num.partitions=4", "transaction.state.log.num.partitions=4", NO_REBALANCE_DELAY,
+                *PROMPT_RETENTION]
     kafka = cleanup.enter_context(Broker(kafka_command(Path("kafka").resolve(), port, settings), "kafka.log"))
     kafka.wait_until("an active broker", lambda: metadata(address)["Brokers"], ignoring=OSError)
     return address
@@ -300,6 +303,66 @@ def test_measure():
         assert "choose another --html" in refused and "Measuring" not in refused, refused
         Path(scratch, "@lock").touch()
         assert "is a broker's directory" in execute(*command, check=False).stderr
+
+
+@pytest.mark.nightly
+def test_hdr_tools(address):
+    """HdrHistogram's own program reads the log with the README's command, and finds the report's percentiles."""
+    jar = next(tools.jars(tools.ROOT / "scripts/check/hdr/pom.xml").glob("HdrHistogram*.jar"))
+    Path("HdrHistogram.jar").symlink_to(jar)
+    command = re.search(r"^java .*?\.hlog", (tools.ROOT / "loadgen/README.md").read_text(), re.MULTILINE)[0]
+    result = run_verified("run", "run --duration 3s --hlog run.hlog", address)
+    for name, flags in {"latency": [], "end_to_end": ["-tag", "end-to-end"]}.items():
+        lines = [line.split() for line in execute(*command.split(), *flags).stdout.splitlines()]
+        rows = [(float(it[0]), int(it[2])) for it in lines if it and it[0][0].isdigit()]
+        assert rows[-1][1] == result[name]["n"]
+        for key, share in {"p50_ms": 0.5, "p99_ms": 0.99, "max_ms": 1}.items():
+            below = [ms for ms, count in rows if count < share * rows[-1][1]][-1]
+            above = next(ms for ms, count in rows if count >= share * rows[-1][1])
+            print(f"  {name} {key}: {result[name][key]:.3f}, and {below} to {above} from the log")
+            assert below - 0.001 <= result[name][key] <= above + 0.001
+
+
+@pytest.mark.nightly
+def test_sessions():
+    """Expiring SASL sessions cause neither retries nor gaps."""
+    for name, text in {"users": "app=secret", "password": "secret"}.items():
+        Path(name).touch(0o600)
+        Path(name).write_text(text + "\n")
+    flags = f"{ONE_CORE} --scram-users users --set connections.max.reauth.ms=2000"
+    with running_node(flags, protocol="SASL_PLAINTEXT") as node:
+        result = run_verified("sessions", "run --duration 7s --user app --password-file password", node.address)
+        assert result["retried_batches"] == 0 and not result["gaps"] and "expired" not in node.printed()
+        assert result["cluster"] and result["end_to_end"]["max_ms"] < 500, result["end_to_end"]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("side", ["--produce", "--consume"])
+def test_quota(address, side):
+    """A quota is the verdict, and no gap."""
+    execute("corelog", "quota", "set", "--client-id", "loadgen", side, "2MiB/s", "-b", address)
+    result = run_verified("quota", "run --rate 0 --duration 12s -s batchSize=16KiB", address)
+    assert result["limit"]["resource"] == "quota" and not result["gaps"], result["limit"]
+
+
+@pytest.mark.manual
+@pytest.mark.parametrize(("workload", "segment_bytes"), [("throughput", 1 << 27), ("many-partitions", 1 << 21)])
+def test_sustainable(address, workload, segment_bytes):
+    """For a minute with retention, an open loop keeps up at 85 % of a closed loop's rate, and not at 125 %."""
+
+    def run(name, rate):
+        words = (f"run {workload} --rate {rate:.0f} --duration 1m --warmup 10s --max-bytes 0 --ignore-free-space -q "
+                 f"--topic-config segment.bytes={segment_bytes} --topic-config retention.bytes={2 * segment_bytes}")
+        subprocess.run(loadgen_command(name, words, address), capture_output=True, timeout=3 * TIMEOUT_S)
+        result = json.loads(Path(f"{name}.json").read_text())
+        print(f"  {name}: {result['delivered']['mb_per_s']:.0f} MB/s, a lag of {result['consumer_lag_s']:.2f} s, "
+              f"limited by {result['limit']['resource']}", *result["failures"]["first"][:1])
+        return result
+
+    closed = run("closed", 0)
+    assert closed["ok"] and closed["consumer_lag_s"] < 1
+    limits = [run(f"at-{share}", share * closed["delivered"]["records_per_s"])["limit"] for share in (0.85, 1.25)]
+    assert [it["resource"] == "offered_rate" for it in limits] == [True, False]
 
 
 @pytest.mark.manual

@@ -254,6 +254,58 @@ def test_benchmark(lab):
         print(f"  {partitions} partitions: {result['limit']['evidence']}")
 
 
+def cloud_volume(lab, name, **limits):
+    """Returns a folder on a new emulated volume."""
+    image = Path(f"data/{name}.image").resolve()
+    volume = Path(f"data/{name}").resolve()
+    volume.mkdir()
+    serve_cloud_volume(image, lab.cleanup, size_mib=3072, **limits)
+    mount_xfs(image, volume, lab.cleanup)
+    return volume
+
+
+def test_split_sweep(lab):
+    """Two machines find the rate that one finds, on a disk that is the limit."""
+    lab.launch([1], last_disk=cloud_volume(lab, "volume", latency_us=1000, iops=3000, mb_per_s=40))
+    lab.add_machines([2, 3])
+
+    def sweep(host, options):
+        words = f"loadgen sweep throughput -b host1:9092 -r 8k --precise --cores {LOAD_CPU} --json {host}.json"
+        return lab.spawn(f"sweep-{host}", [*lab.network.prefix(host), *f"{words} {options}".split()])
+
+    def sustained(host, load):
+        assert load.process.wait(3 * TIMEOUT_S) == 0, load.printed()[-2000:]
+        result = json.loads(Path(f"{host}.json").read_text())
+        assert result["limit"]["resource"] == "disk", result["limit"]
+        return max(step["run"]["offered_records_per_s"] for step in result["steps"] if step["sustained"])
+
+    clients = "-s producersPerTopic=4 -s consumerPerSubscription=4"
+    alone = sustained(2, sweep(2, clients))
+    split = f"{clients} --split 2 --start-at {int(time.time()) + 5}"
+    together = [sustained(host, load) for host, load in [(it, sweep(it, split)) for it in (2, 3)]]
+    print(f"  {alone} records/s alone, and {together} together")
+    assert together[0] == together[1] and abs(together[0] / alone - 1) <= 0.15
+
+
+@pytest.mark.manual
+@pytest.mark.parametrize(("latency_us", "failures"), [(1000, range(2)), (2000, [10])])
+def test_gate(lab, latency_us, failures):
+    """The README's gate passes an equal broker, and fails one whose disk has twice the latency."""
+    lab.add_machines([1, 2])
+    for node, us in {1: 1000, 2: latency_us}.items():
+        volume = cloud_volume(lab, f"volume-{node}", latency_us=us, iops=3000, mb_per_s=125)
+        flags = f"--listen host{node}:9092 --advertise host{node}:9092 --data-dir {volume}/node"
+        lab.cleanup.enter_context(lab.broker(node, flags)).wait_until_started()
+    script = re.search(r"```sh\n(mkdir base new.*?)```", (ROOT / "loadgen/README.md").read_text(), re.S)[1]
+    statuses = []
+    for _ in range(10):
+        done = subprocess.run(["bash", "-c", f"rm -rf base new; base=host1:9092 new=host2:9092\n{script}"],
+                              capture_output=True, text=True, timeout=2 * TIMEOUT_S)
+        print(" ", *done.stdout.splitlines()[-2:], sep="  ", flush=True)
+        statuses.append(done.returncode)
+    assert set(statuses) <= {0, 3} and statuses.count(3) in failures, statuses
+
+
 def test_healthy(lab):
     lab.launch_alone()
     assert lab.verdict(COSTLY)["resource"] not in INTERFERENCE
@@ -366,11 +418,7 @@ def default_broker(cpus, data):
 
 def test_iops_limit(lab):
     """On a cloud volume, 32 emulated CPUs add little latency. The volume and the load are slowed ten times."""
-    image = Path("data/image").resolve()
-    volume = Path("data/volume").resolve()
-    volume.mkdir()
-    serve_cloud_volume(image, lab.cleanup, size_mib=3072, latency_us=10_000, iops=300, mb_per_s=12)
-    mount_xfs(image, volume, lab.cleanup)
+    volume = cloud_volume(lab, "volume", latency_us=10_000, iops=300, mb_per_s=12)
     medians = {}
     shards = {}
     for cpus in (2, 32):

@@ -159,6 +159,7 @@ pub(crate) async fn is_corelog(connection: &mut Connection) -> Result<bool> {
 
 /// Returns the statistics as JSON, without any topics or clients.
 pub(crate) async fn request(connection: &mut Connection) -> Result<Vec<u8>> {
+    connection.renew_login().await?;
     connection.send(&CorelogNodeStatsRequest { body: br#"{"with_cpu_times":true}"#[..].into() }, 0).await?;
     let frame = connection.receive().await?;
     let response = decode::<CorelogNodeStatsRequest<'_>>(&frame, 0, connection.correlation_id)?;

@@ -51,7 +51,7 @@ impl Samples {
     }
 
     /// Returns by how much a counter of the kernel rose per microsecond in `period`.
-    pub(super) fn cpu_share(&self, period: &Range<f64>, counter: impl Fn(&CpuTimes) -> Option<u64>) -> Option<f64> {
+    pub(crate) fn cpu_share(&self, period: &Range<f64>, counter: impl Fn(&CpuTimes) -> Option<u64>) -> Option<f64> {
         self.mean(period, |before, after| {
             let before = before.cpu_times.as_ref()?;
             let after = after.cpu_times.as_ref()?;

@@ -6,10 +6,10 @@ use anyhow::{Context, Result, ensure};
 
 use super::Status;
 use crate::cli::{CompareArgs, RankArgs};
-use crate::comparison::Comparison;
 use crate::comparison::series::Series;
 use crate::comparison::session::Session;
-use crate::report::{self, html, terminal};
+use crate::comparison::{Comparison, gate};
+use crate::report::{self, html, json, terminal};
 
 pub(crate) fn run(args: &CompareArgs) -> Result<Status> {
     let read = |path: &PathBuf| {
@@ -18,9 +18,12 @@ pub(crate) fn run(args: &CompareArgs) -> Result<Status> {
         Series::read(label.to_string_lossy().into_owned(), path)
     };
     let comparison = Comparison::new(args.results.iter().map(read).collect::<Result<_>>()?)?;
-    report::print(&terminal::comparison::results(&comparison));
-    report::save(&args.html, || html::comparison::results(&comparison))?;
-    Ok(Status::Passed)
+    let outcomes = gate::evaluate(&comparison, &args.fail_if);
+    report::print(&terminal::comparison::results(&comparison, &outcomes));
+    let json = || Ok(serde_json::to_string_pretty(&json::comparison(&comparison, &outcomes))? + "\n");
+    report::save(&args.json, json)
+        .and(report::save(&args.html, || html::comparison::results(&comparison, &outcomes)))?;
+    Ok(if outcomes.iter().any(|outcome| outcome.violated) { Status::ThresholdViolated } else { Status::Passed })
 }
 
 /// Fails, after the reports, if a round of any plan has failed.

@@ -12,10 +12,10 @@ use units::{percent, significant};
 
 use super::Status;
 use crate::cli::MergeArgs;
-use crate::histogram::Summary;
+use crate::histogram::{Latencies, Summary};
 use crate::limit;
 use crate::report::{self, terminal};
-use crate::result::{Compression, Cpu, Gap, Measurements, Row, RunResult, Saved, Throughput, per};
+use crate::result::{Compression, Cpu, Gap, Interval, Measurements, Row, RunResult, Saved, Throughput, per};
 
 /// The measurements should overlap for this share of their whole time.
 const MIN_OVERLAP: f64 = 0.9;
@@ -26,18 +26,24 @@ pub(crate) fn run(args: &MergeArgs) -> Result<Status> {
     for path in &args.results {
         let name = path.display();
         let Saved::Run(run) = Saved::read(path).with_context(|| format!("cannot read the result {name}"))? else {
-            bail!("{name} is a sweep; only single runs can be merged");
+            bail!("{name} is a sweep; the processes of a sweep with --split merge their steps themselves");
         };
         ensure!(run.ids.iter().all(|id| ids.insert(id.clone())), "{name} repeats a run of an earlier file");
         if let Some(first) = runs.first() {
             let [expected, found] = [first, &run].map(|run| &run.setup.latency_is);
             ensure!(expected == found, "{name} measured another latency than the first file: {found}");
+            ensure!(first.rate_is() == run.rate_is(), "{name} counts {}, unlike the first file", run.rate_is());
         }
+        ensure!(
+            args.reports.hlog.is_none() || !run.measured.intervals.is_empty(),
+            "{name} has no intervals for --hlog; save it with --start-at or --hlog"
+        );
         runs.push(*run);
     }
-    let merged = merge(runs)?;
+    let mut merged = merge(runs)?;
+    merged.check(&args.reports.fail_if);
     report::print(&terminal::setup(&merged.setup));
-    super::publish(&merged, &args.reports())
+    super::publish(&merged, &args.reports)
 }
 
 /// Returns the time of a run's measurement, in seconds since the Unix epoch.
@@ -46,7 +52,7 @@ fn period(measured: &Measurements) -> Range<f64> {
     start..start + measured.throughput.seconds
 }
 
-fn merge(mut runs: Vec<RunResult>) -> Result<RunResult> {
+pub(super) fn merge(mut runs: Vec<RunResult>) -> Result<RunResult> {
     let periods = || runs.iter().map(|run| period(&run.measured));
     let whole = periods().reduce(|a, b| a.start.min(b.start)..a.end.max(b.end)).context("there are no results")?;
     let common = periods().fold(whole.clone(), |a, b| a.start.max(b.start)..a.end.min(b.end));
@@ -60,7 +66,9 @@ fn merge(mut runs: Vec<RunResult>) -> Result<RunResult> {
     let overlap = (common.end - common.start) / seconds;
     // All times of the result count from the earliest start.
     runs.sort_by_key(|run| run.measured.started_unix_ms);
+    let intervals = add_intervals(&mut runs)?;
     let mut merged = runs.remove(0);
+    merged.measured.intervals = intervals;
     for run in runs {
         merged.ids.extend(run.ids);
         merged.ok &= run.ok;
@@ -72,6 +80,7 @@ fn merge(mut runs: Vec<RunResult>) -> Result<RunResult> {
     measured.warmup_s = whole.start - measured.started_unix_ms as f64 / 1e3;
     let late_s = measured.consumed.as_ref().map_or(0.0, |it| (it.seconds - measured.throughput.seconds).max(0.0));
     set_duration(&mut measured.throughput, seconds);
+    measured.delivered.iter_mut().for_each(|delivered| set_duration(delivered, seconds));
     measured.consumed.iter_mut().for_each(|consumed| set_duration(consumed, seconds + late_s));
     for cpu in measured.broker_cpu.iter_mut().chain(&mut measured.own_cpu) {
         *cpu = Cpu::new(cpu.seconds, cpu.cores, &measured.throughput);
@@ -125,6 +134,10 @@ fn add(sum: &mut Measurements, more: Measurements) {
     let shift_s = (more.started_unix_ms - sum.started_unix_ms) as f64 / 1e3;
     add_counts(&mut sum.throughput, &more.throughput);
     more.consumed.iter().for_each(|consumed| add_counts(sum.consumed.get_or_insert_default(), consumed));
+    more.delivered.iter().for_each(|delivered| add_counts(sum.delivered.get_or_insert_default(), delivered));
+    sum.consumer_lag_s = combine(sum.consumer_lag_s, more.consumer_lag_s, f64::max);
+    sum.producers_held = combine(sum.producers_held, more.producers_held, f64::max);
+    sum.throttled_s += more.throttled_s;
     add_latencies(&mut sum.latency, more.latency);
     more.end_to_end.into_iter().for_each(|it| add_latencies(sum.end_to_end.get_or_insert_default(), it));
     more.scheduling_delay.into_iter().for_each(|it| add_latencies(sum.scheduling_delay.get_or_insert_default(), it));
@@ -160,28 +173,46 @@ fn add(sum: &mut Measurements, more: Measurements) {
     sum.broker_cpu = sum.broker_cpu.take().or(more.broker_cpu);
     sum.cluster = sum.cluster.take().or(more.cluster);
     sum.link = sum.link.take().into_iter().chain(more.link).max_by(|a, b| a.share().total_cmp(&b.share()));
-    sum.gaps.extend(more.gaps.into_iter().map(|gap| Gap {
-        from_s: gap.from_s + shift_s,
-        to_s: gap.to_s + shift_s,
-        ..gap
-    }));
-    // A stall that several processes saw is one gap.
-    sum.gaps.sort_by(|a, b| a.from_s.total_cmp(&b.from_s));
-    sum.gaps.dedup_by(|later, earlier| {
-        let overlaps = later.from_s <= earlier.to_s;
-        if overlaps {
-            earlier.to_s = earlier.to_s.max(later.to_s);
-        }
-        overlaps
-    });
+    for gap in more.gaps {
+        Gap { from_s: gap.from_s + shift_s, to_s: gap.to_s + shift_s, ..gap }.add_to(&mut sum.gaps);
+    }
     sum.series = add_rows(std::mem::take(&mut sum.series), more.series, shift_s);
     sum.timeline.clear();
+}
+
+fn combine(a: Option<f64>, b: Option<f64>, with: fn(f64, f64) -> f64) -> Option<f64> {
+    a.into_iter().chain(b).reduce(with)
+}
+
+/// Takes the intervals of `runs`, of which the first is the earliest, and adds those that begin in the same second.
+/// Returns none unless every run has some.
+fn add_intervals(runs: &mut [RunResult]) -> Result<Vec<Interval>> {
+    if runs.iter().any(|run| run.measured.intervals.is_empty()) {
+        return Ok(Vec::new());
+    }
+    let first_ms = runs[0].measured.started_unix_ms;
+    let mut by_second = BTreeMap::<_, Vec<_>>::new();
+    for RunResult { measured, .. } in runs {
+        let shift_s = (measured.started_unix_ms - first_ms) as f64 / 1e3;
+        for interval in std::mem::take(&mut measured.intervals) {
+            by_second.entry(((interval.start_s + shift_s).round() as u64, interval.metric)).or_default().push(interval);
+        }
+    }
+    let mut intervals = Vec::new();
+    for ((second, metric), parts) in by_second {
+        let mut sum = Latencies::default();
+        for part in &parts {
+            sum.drain_from(&mut Latencies::decode(&part.histogram).context("an interval has a corrupt histogram")?);
+        }
+        let length_s = parts.iter().map(|part| part.length_s).fold(0.0, f64::max);
+        intervals.extend(Interval::new(metric, second as f64, length_s, &sum));
+    }
+    Ok(intervals)
 }
 
 /// Adds the rows that end in the same second.
 fn add_rows(first: Vec<Row>, second: Vec<Row>, shift_s: f64) -> Vec<Row> {
     let mut rows = BTreeMap::from_iter(first.into_iter().map(|row| (row.second.round() as u64, row)));
-    let combine = |a: Option<f64>, b: Option<f64>, with: fn(f64, f64) -> f64| a.into_iter().chain(b).reduce(with);
     for more in second.into_iter().map(|row| Row { second: row.second + shift_s, ..row }) {
         let Some(row) = rows.get_mut(&(more.second.round() as u64)) else {
             rows.insert(more.second.round() as u64, more);
@@ -196,6 +227,8 @@ fn add_rows(first: Vec<Row>, second: Vec<Row>, shift_s: f64) -> Vec<Row> {
         row.max_ms = combine(row.max_ms, more.max_ms, f64::max);
         row.end_to_end_p99_ms = combine(row.end_to_end_p99_ms, more.end_to_end_p99_ms, f64::max);
         row.consumed_per_s = combine(row.consumed_per_s, more.consumed_per_s, |a, b| a + b);
+        row.delivered_per_s = combine(row.delivered_per_s, more.delivered_per_s, |a, b| a + b);
+        row.consumer_lag_ms = combine(row.consumer_lag_ms, more.consumer_lag_ms, f64::max);
         row.own_cores = combine(row.own_cores, more.own_cores, |a, b| a + b);
         row.broker_cores = row.broker_cores.or(more.broker_cores);
     }

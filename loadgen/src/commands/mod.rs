@@ -4,6 +4,7 @@ pub(crate) mod compare;
 pub(crate) mod merge;
 mod rounds;
 pub(crate) mod run;
+mod split_sweep;
 pub(crate) mod standalone;
 pub(crate) mod sweep;
 
@@ -20,13 +21,14 @@ use wire::record::Codec;
 
 use crate::brokers::{Survey, durability};
 use crate::cli::{ConnectionArgs, CpuArgs, ReportArgs};
+use crate::histogram::Summary;
 use crate::host::{self, Machine};
 use crate::limit;
 use crate::load::producer::{Batching, ProducerJob, ProducerSettings};
 use crate::load::{self, Plan, with_client};
 use crate::report::progress::Progress;
 use crate::report::{self, hlog, html, terminal};
-use crate::result::{FORMAT_VERSION, RunResult, Setup};
+use crate::result::{FORMAT_VERSION, Metric, RunResult, Setup};
 use crate::values::cpu_list;
 use crate::workload::{self, Workload};
 
@@ -111,9 +113,11 @@ fn empty_plan(target: &Connected, cpus: &CpuArgs, reports: &ReportArgs, warmup: 
         cluster: target.cluster.clone(),
         survey: target.survey.clone(),
         start_at_ms: None,
+        team: None,
         producers: Vec::new(),
         consumers: Vec::new(),
         subscriptions: Vec::new(),
+        windows: Vec::new(),
         warmup,
         max_warmup_records: u64::MAX,
         duration,
@@ -128,7 +132,7 @@ fn empty_plan(target: &Connected, cpus: &CpuArgs, reports: &ReportArgs, warmup: 
 /// Rejects report paths that cannot be written, before a run is spent on them.
 #[expect(clippy::disallowed_methods, reason = "reports are written outside the load threads")]
 fn check_paths(args: &ReportArgs) -> Result<()> {
-    for path in [&args.html, &args.json, &args.hgrm, &args.hlog].into_iter().flatten() {
+    for path in [&args.html, &args.json, &args.hgrm, &args.hgrm_e2e, &args.hlog].into_iter().flatten() {
         let has_directory = std::path::absolute(path)?.parent().is_some_and(|parent| parent.is_dir());
         ensure!(
             has_directory && !path.is_dir(),
@@ -164,11 +168,10 @@ fn measure(plan: Plan, mut setup: Setup, args: &ReportArgs) -> Result<RunResult>
     let progress = Progress::new(args.quiet, plan.warmup + plan.duration);
     let has_producers = !plan.producers.is_empty();
     let measured = load::execute(plan, progress)?;
-    let thresholds: Vec<_> = args.fail_if.iter().map(|threshold| threshold.evaluate(&measured)).collect();
     let seeks_maximum = has_producers && measured.offered_records_per_s.is_none();
     let caveats =
         limit::too_short(&measured).into_iter().chain(limit::idle_shards(&measured).filter(|_| seeks_maximum));
-    Ok(RunResult {
+    let mut run = RunResult {
         format_version: FORMAT_VERSION,
         version: env!("CARGO_PKG_VERSION").into(),
         command_line: std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect(),
@@ -178,10 +181,12 @@ fn measure(plan: Plan, mut setup: Setup, args: &ReportArgs) -> Result<RunResult>
         setup,
         machine,
         load_average_after: host::load_average(),
-        ok: measured.failures.count == 0 && !thresholds.iter().any(|threshold| threshold.violated),
-        thresholds,
+        ok: false,
+        thresholds: Vec::new(),
         measured,
-    })
+    };
+    run.check(&args.fail_if);
+    Ok(run)
 }
 
 /// Prints the summary of a run and writes the requested files.
@@ -189,7 +194,7 @@ fn publish(run: &RunResult, args: &ReportArgs) -> Result<Status> {
     report::print(&terminal::run(run));
     // A file that cannot be written does not cost the others.
     let json = report::save(&args.json, || Ok(serde_json::to_string_pretty(run)? + "\n"));
-    json.and(report::save(&args.html, || html::run(run, String::new()))).and(save_histograms(run, args))?;
+    json.and(report::save(&args.html, || html::run(run, String::new()))).and(save_histograms(run, "", args))?;
     Ok(status(run))
 }
 
@@ -201,9 +206,19 @@ fn status(run: &RunResult) -> Status {
     }
 }
 
-fn save_histograms(run: &RunResult, args: &ReportArgs) -> Result<()> {
-    report::save(&args.hgrm, || Ok(run.measured.latency.histogram.hgrm()))?;
-    report::save(&args.hlog, || Ok(hlog::render(&run.measured)))
+/// `which` follows the run's name in the files, and says which round or step it is.
+fn save_histograms(run: &RunResult, which: &str, args: &ReportArgs) -> Result<()> {
+    let RunResult { setup, measured, .. } = run;
+    let main = run.main_metric();
+    let source = report::printable(&format!("loadgen {} {}{which}", setup.command, setup.name));
+    let hgrm = |metric: Metric, latency: Option<&Summary>| {
+        let latency = latency.context("there is no end-to-end latency for --hgrm-e2e, because no consumer ran")?;
+        Ok(latency.histogram.hgrm(&format!("The {} latency of {source}", metric.name())))
+    };
+    let end_to_end = if main == Metric::EndToEnd { Some(&measured.latency) } else { measured.end_to_end.as_ref() };
+    let saved = report::save(&args.hgrm, || hgrm(main, Some(&measured.latency)));
+    let saved = saved.and(report::save(&args.hlog, || Ok(hlog::render(measured, main, &source))));
+    saved.and(report::save(&args.hgrm_e2e, || hgrm(Metric::EndToEnd, end_to_end)))
 }
 
 /// Describes the cluster and the load threads. The caller adds the topics, the clients and the settings.

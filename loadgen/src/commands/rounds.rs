@@ -34,7 +34,8 @@ pub(super) fn repeat(args: &RunArgs, measure: &mut dyn FnMut() -> Result<(Saved,
             Saved::Sweep(sweep) => html::sweep(sweep, lead),
         }
     });
-    saved.and(page).and(super::save_histograms(shown.run(), &args.reports)).and(outcome)
+    let which = format!("{}, {}", super::sweep::shown_step(shown.sweep()), comparison.series[0].shown_round());
+    saved.and(page).and(super::save_histograms(shown.run(), &which, &args.reports)).and(outcome)
 }
 
 fn collect(

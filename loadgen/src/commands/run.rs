@@ -5,15 +5,18 @@ use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
+use engine_client::Cluster;
 use engine_client::admin::{CreatedTopic, TopicSettings, create_topic};
 use engine_client::metadata::{LATEST, Topic, locate};
-use units::{count, decimal_size, short};
+use units::{count, decimal_size, short, short_ms};
 
 use super::{Connected, Status, rounds, sweep};
 use crate::cli::{RunArgs, SWEEP_FACTOR, SweepArgs};
 use crate::host;
-use crate::load::consumer::{ConsumerJob, ConsumerSettings, Source};
+use crate::load::backpressure::Window;
+use crate::load::consumer::{ConsumerJob, Source};
 use crate::load::producer::ProducerJob;
+use crate::load::team::Team;
 use crate::load::verify::Subscription;
 use crate::load::{Plan, interruptible, with_client};
 use crate::report::{self, terminal};
@@ -82,7 +85,6 @@ pub(super) fn load_workload(source: &str, args: &RunArgs) -> Result<Workload> {
         workload.warmup.0 = workload.warmup.0.min(workload.duration.0 / 4);
     }
     workload.topic_config.extend(args.topic_config.iter().map(|(name, value)| (name.clone(), Scalar(value.clone()))));
-    args.split.map_or(Ok(()), |processes| workload.split(processes))?;
     Ok(workload)
 }
 
@@ -91,6 +93,8 @@ pub(super) struct Runner<'a> {
     args: &'a RunArgs,
     target: Connected,
     broker_pids: Vec<u32>,
+    /// The other processes of a sweep.
+    pub(super) team: Option<Arc<Team>>,
 }
 
 impl<'a> Runner<'a> {
@@ -104,14 +108,24 @@ impl<'a> Runner<'a> {
             let all: Option<_> = target.survey.brokers.iter().map(|broker| host::find_broker(broker.address)).collect();
             broker_pids = all.unwrap_or_default();
         }
-        Ok(Runner { args, target, broker_pids })
+        Ok(Runner { args, target, broker_pids, team: None })
     }
 
-    /// Fits a workload with `autoSize` to the cluster.
+    pub(crate) fn cluster(&self) -> &Cluster {
+        &self.target.cluster
+    }
+
+    /// Returns the number of processes that share the workload.
+    pub(crate) fn processes(&self) -> usize {
+        self.args.split.unwrap_or(1).into()
+    }
+
+    /// Fits a workload with `autoSize` to the cluster, and reduces any workload to the part of this process.
     pub(crate) fn fit(&self, workload: &mut Workload) -> Result<()> {
         if workload.auto_size {
-            sizing::fit_clients(workload, &self.target.survey, self.args.fit_shards);
+            sizing::fit_clients(workload, &self.target.survey, self.args.fit_shards, self.processes());
         }
+        self.args.split.map_or(Ok(()), |processes| workload.split(processes))?;
         if let Some(free_bytes) = self.target.survey.min_free_bytes().filter(|_| self.sizes_volume(workload)) {
             workload.max_bytes = self.max_volume(workload, free_bytes);
             ensure!(workload.max_bytes >= workload.message_size as u64, NO_SPACE);
@@ -144,7 +158,7 @@ impl<'a> Runner<'a> {
         let records = workload.expected_bytes().map(|bytes| bytes / workload.message_size as u64);
         let volume = records.filter(|_| workload.producer_rate > 0.0).map_or(Volume::AtMost(records), Volume::Exactly);
         // `--split` divides the value of the option.
-        let record_bytes = (workload.message_size * usize::from(self.args.split.unwrap_or(1))) as u64;
+        let record_bytes = (workload.message_size * self.processes()) as u64;
         self.check_volume(workload, volume, |records| {
             format!("--max-bytes {}B", short(space::round_down(records.saturating_mul(record_bytes)) as f64))
         })
@@ -163,7 +177,7 @@ impl<'a> Runner<'a> {
             partitions: topic.partitions as usize,
             replication_factor: usize::try_from(topic.replication_factor).unwrap_or(DEFAULT_REPLICATION_FACTOR),
             configs: &topic.configs,
-            processes: self.args.split.unwrap_or(1).into(),
+            processes: self.processes(),
             volume,
         };
         demand.check(&self.target.survey, self.target.brokers, bound)
@@ -181,10 +195,16 @@ impl<'a> Runner<'a> {
             let survey = &self.target.survey;
             plan.cpus = sizing::load_threads(survey, &host::allowed_cpus(), &survey.smt_siblings(host::smt_siblings));
         }
-        Plan { start_at_ms: *start_at, broker_pids: self.broker_pids.clone(), ..plan }
+        Plan {
+            start_at_ms: if self.team.is_some() { None } else { *start_at },
+            team: self.team.clone(),
+            broker_pids: self.broker_pids.clone(),
+            keeps_intervals: plan.keeps_intervals || start_at.is_some(),
+            ..plan
+        }
     }
 
-    fn topic_settings(&self, workload: &Workload) -> TopicSettings {
+    pub(crate) fn topic_settings(&self, workload: &Workload) -> TopicSettings {
         let default = self.target.brokers.min(DEFAULT_REPLICATION_FACTOR) as i16;
         TopicSettings {
             partitions: workload.partitions_per_topic,
@@ -201,6 +221,8 @@ impl<'a> Runner<'a> {
         let replication_factor = topic.replication_factor.max(0) as usize;
         let mut setup =
             super::describe("run", &workload.name, &self.target, &self.empty_plan(workload), replication_factor);
+        let split = self.args.split.map(|parts| format!("the next lines describe one of {parts} equal parts"));
+        setup.overview.extend(split.map(|text| ("split".into(), text)));
         setup.overview.push(("topics".into(), topics));
         setup.overview.extend(super::describe_producers(workload.topics * workload.producers_per_topic, &producer));
         setup.overview.push(("consumers".into(), describe_consumers(workload)));
@@ -267,7 +289,11 @@ fn describe_consumers(workload: &Workload) -> String {
     let text = format!("{} in {}", groups * workload.consumer_per_subscription, count(groups, kind));
     match workload.backlog_bytes() {
         _ if groups == 0 => "none, so records are not read back".into(),
-        0 => text,
+        0 if workload.producer_rate > 0.0 => text,
+        0 => match workload.max_lag() {
+            Some(lag) => format!("{text}; the producers wait at a lag of {}", short_ms(lag.as_secs_f64() * 1e3)),
+            None => format!("{text}, with an unbounded backlog"),
+        },
         backlog => format!("{text}, starting {} behind", decimal_size(backlog)),
     }
 }
@@ -293,25 +319,8 @@ fn describe_volume(workload: &Workload, share: &str) -> String {
 /// Adds the producers and consumers of one new topic.
 fn add_clients(plan: &mut Plan, workload: &Workload, topic: &Arc<Topic>) {
     let (producer, all) = (workload.producer_settings(), topic.partitions());
-    for index in 0..workload.producers_per_topic {
-        // The producers start at different partitions.
-        let mut partitions = all.clone();
-        partitions.rotate_left(index * all.len() / workload.producers_per_topic);
-        let is_exclusive = workload.producers_per_topic == 1 && producer.transaction_interval.is_none();
-        plan.producers.push(ProducerJob { settings: producer.clone(), topic: topic.clone(), partitions, is_exclusive });
-    }
-    let settings = ConsumerSettings {
-        // Small responses keep verification from delaying the producers on the same thread.
-        max_bytes: 1 << 20,
-        partition_max_bytes: 1 << 20,
-        min_bytes: 1,
-        max_wait_ms: 500,
-        read_committed: producer.transaction_interval.is_some(),
-        sessions: true,
-        samples_records: true,
-        max_records: None,
-        retries: true,
-    };
+    let settings = workload.consumer_settings();
+    let first_subscription = plan.subscriptions.len();
     let (starts, members) = (all.iter().map(|&partition| (partition, 0)).collect(), workload.consumer_per_subscription);
     for group in 0..workload.subscriptions_per_topic {
         let subscription = Subscription::new(topic.clone(), &starts, BTreeMap::new());
@@ -324,6 +333,24 @@ fn add_clients(plan: &mut Plan, workload: &Workload, topic: &Arc<Topic>) {
         }
         plan.subscriptions.push(subscription);
     }
+    let window = workload.max_lag().map(|max_lag| {
+        let batches = workload.producers_per_topic * producer.max_in_flight;
+        let min_records = (batches * producer.format.max_records) as u64;
+        Arc::new(Window::new(plan.subscriptions[first_subscription..].to_vec(), max_lag, min_records))
+    });
+    for index in 0..workload.producers_per_topic {
+        // The producers start at different partitions.
+        let mut partitions = all.clone();
+        partitions.rotate_left(index * all.len() / workload.producers_per_topic);
+        plan.producers.push(ProducerJob {
+            settings: producer.clone(),
+            topic: topic.clone(),
+            partitions,
+            is_exclusive: workload.producers_per_topic == 1 && producer.transaction_interval.is_none(),
+            window: window.clone(),
+        });
+    }
+    plan.windows.extend(window);
 }
 
 /// The topics that a run has created. Dropping this deletes them, so that an error leaves none behind.

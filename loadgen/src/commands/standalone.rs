@@ -67,7 +67,13 @@ pub(crate) fn produce(args: &ProduceArgs) -> Result<Status> {
              or use fewer --connections"
         );
         let is_exclusive = !is_shared && !args.shared;
-        plan.producers.push(ProducerJob { settings: settings.clone(), topic: topic.clone(), partitions, is_exclusive });
+        plan.producers.push(ProducerJob {
+            settings: settings.clone(),
+            topic: topic.clone(),
+            partitions,
+            is_exclusive,
+            window: None,
+        });
     }
     let mut setup = describe("produce", common, serde_json::to_value(args)?, &target, &plan, &topic, offsets.len());
     setup.latency_is = super::define_latency(&settings);
@@ -232,7 +238,8 @@ fn connect(common: &Common) -> Result<(Connected, Plan)> {
     super::check_start_time(common.start_at)?;
     let target = super::connect(&common.connection)?;
     let plan = super::empty_plan(&target, &common.cpus, &common.reports, warmup, duration);
-    Ok((target, Plan { start_at_ms: common.start_at, ..plan }))
+    let keeps_intervals = plan.keeps_intervals || common.start_at.is_some();
+    Ok((target, Plan { start_at_ms: common.start_at, keeps_intervals, ..plan }))
 }
 
 fn create(cluster: &Cluster, args: &ProduceArgs, partitions: i32) -> Result<()> {

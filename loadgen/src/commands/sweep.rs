@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Error, Result, bail, ensure};
 use units::{decimal_size, optional, whole};
 
 use super::run::{OwnTopics, Runner, load_workload};
-use super::{Status, rounds};
+use super::{Status, rounds, split_sweep};
 use crate::cli::SweepArgs;
 use crate::limit;
 use crate::load::Interrupted;
+use crate::load::team::Departure;
 use crate::report::{self, html, terminal};
-use crate::result::{FORMAT_VERSION, Resource, Saved, Setup, Step, SweepResult};
+use crate::result::{FORMAT_VERSION, Saved, Setup, Step, SweepResult};
 use crate::space::{Verdict, Volume};
 use crate::workload::Workload;
 
@@ -32,14 +33,14 @@ struct Search {
     saturated: Option<f64>,
     bisections: usize,
     is_precise: bool,
-    /// The last rate that got a second attempt, so that a single stall does not end the rise.
+    /// The last rate that got a second attempt, so that a single stall decides nothing.
     repeated: Option<f64>,
 }
 
 impl Search {
     /// Takes the outcome of a step, and returns the next rate, if any.
     fn next(&mut self, rate: f64, is_sustained: bool) -> Option<f64> {
-        if self.is_precise && !is_sustained && self.saturated.is_none() && self.repeated.replace(rate) != Some(rate) {
+        if !is_sustained && self.repeated.replace(rate) != Some(rate) {
             return Some(rate);
         }
         *(if is_sustained { &mut self.sustained } else { &mut self.saturated }) = Some(rate);
@@ -60,29 +61,43 @@ enum End {
     DiskSpace,
     Interrupted,
     Failed(String),
+    Departed(Departure),
 }
 
 pub(crate) fn run(args: &SweepArgs) -> Result<Status> {
     ensure!(args.factor > 1.0 && args.factor <= 100.0, "--factor must be above 1 and at most 100");
-    ensure!(args.run.start_at.is_none(), "a sweep cannot use --start-at, because its steps differ between processes");
+    ensure!(
+        args.run.start_at.is_none() || args.run.split.is_some(),
+        "a sweep with --start-at needs --split, with the number of its processes"
+    );
     let reports = &args.run.reports;
     let mut workload = first_step(args)?;
-    let runner = Runner::connect(&args.run)?;
+    let rate = workload.producer_rate;
+    let mut runner = Runner::connect(&args.run)?;
     runner.fit(&mut workload)?;
     report::print(&terminal::setup(&describe(&runner, &workload)));
     if args.run.rounds > 1 {
-        let mut round = || measure(args, &runner, &workload).map(|(sweep, status)| (Saved::Sweep(sweep), status));
+        let mut round = || measure(args, &runner, &workload, rate).map(|(sweep, status)| (Saved::Sweep(sweep), status));
         return rounds::repeat(&args.run, &mut round);
     }
-    let (sweep, status) = measure(args, &runner, &workload)?;
+    runner.team = split_sweep::open(&runner, args, &workload)?;
+    let (sweep, status) = measure(args, &runner, &workload, rate)?;
     report::print(&terminal::sweep(&sweep));
     report::save(&reports.json, || Ok(serde_json::to_string_pretty(&sweep)? + "\n"))?;
     report::save(&reports.html, || html::sweep(&sweep, String::new()))?;
-    super::save_histograms(sweep.best().unwrap_or(&sweep.steps[0].run), reports)?;
+    super::save_histograms(sweep.best().unwrap_or(&sweep.steps[0].run), &shown_step(Some(&sweep)), reports)?;
     Ok(status)
 }
 
-fn measure(args: &SweepArgs, runner: &Runner<'_>, workload: &Workload) -> Result<(SweepResult, Status)> {
+/// Says which step the histogram files hold, as the continuation of a sentence.
+pub(super) fn shown_step(sweep: Option<&SweepResult>) -> String {
+    let Some(sweep) = sweep else { return String::new() };
+    let (run, role) = sweep.best().map_or((&sweep.steps[0].run, "lowest"), |run| (run, "highest sustained"));
+    format!(", the {role} step of a sweep, at {} records/s", optional(run.measured.offered_records_per_s))
+}
+
+/// `rate` is the first rate of all processes together.
+fn measure(args: &SweepArgs, runner: &Runner<'_>, workload: &Workload, rate: f64) -> Result<(SweepResult, Status)> {
     let mut search = Search {
         is_precise: args.precise || args.run.rounds > 1,
         factor: args.factor,
@@ -90,21 +105,29 @@ fn measure(args: &SweepArgs, runner: &Runner<'_>, workload: &Workload) -> Result
         ..Search::default()
     };
     let mut steps = Vec::new();
-    let end = match run_steps(runner, workload, &mut search, &mut steps) {
+    let end = split_sweep::join(runner, args, workload);
+    let end = end.and_then(|()| run_steps(args, runner, workload, rate, &mut search, &mut steps));
+    let end = match end {
         Ok(end) => end,
-        Err(error) if steps.is_empty() => return Err(error),
+        Err(error) if steps.is_empty() => {
+            split_sweep::leave(runner, Departure { reason: format!("It reported: {error:#}"), is_failure: true });
+            return Err(error);
+        }
         Err(error) if error.is::<Interrupted>() => End::Interrupted,
-        Err(error) => End::Failed(format!("{error:#}")),
+        Err(error) => error.downcast().map_or_else(|error| End::Failed(format!("{error:#}")), End::Departed),
     };
-    ensure!(!steps.is_empty(), "the first step exceeds the volume limit; lower --rate or raise --max-bytes");
-    steps.sort_by_key(|step| step.run.measured.offered_records_per_s.map(|rate| rate as u64));
+    steps.sort_by(|a, b| a.offered().total_cmp(&b.offered()));
     let status = match end {
-        End::Failed(_) => Status::Failed,
+        End::Failed(_) | End::Departed(Departure { is_failure: true, .. }) => Status::Failed,
         End::Interrupted => Status::Interrupted,
         _ if search.sustained.is_some() => Status::Passed,
-        _ if steps[0].run.thresholds.iter().any(|threshold| threshold.violated) => Status::ThresholdViolated,
+        _ if steps.first().is_some_and(|step| step.run.violated().is_some()) => Status::ThresholdViolated,
         _ => Status::Failed,
     };
+    let is_failure = matches!(end, End::Failed(_) | End::Interrupted) || steps.is_empty();
+    let conclusion = conclude(end, &steps);
+    split_sweep::leave(runner, Departure { reason: conclusion.clone(), is_failure });
+    ensure!(!steps.is_empty(), "the first step exceeds the volume limit; lower --rate or raise --max-bytes");
     let ok = search.sustained.is_some() && status != Status::Failed;
     let saturated = steps.iter().find(|step| step.is_saturated());
     let failed = steps.iter().find(|step| step.run.measured.has_failed());
@@ -112,11 +135,7 @@ fn measure(args: &SweepArgs, runner: &Runner<'_>, workload: &Workload) -> Result
     let unsaturated =
         saturated.is_none().then(|| "the sweep ended before saturation, so its rate is no maximum".to_owned());
     let caveats = unsaturated.into_iter().chain(limit::idle_shards(&decisive.measured)).collect();
-    let mut limit = decisive.limit.clone();
-    if limit.resource == Resource::OfferedRate {
-        limit.next = "Let the sweep go on to higher rates; see --max-rate, --max-bytes and --fail-if.".into();
-    }
-    let conclusion = conclude(end, &steps);
+    let limit = limit::of_sweep(decisive);
     let sweep = SweepResult { format_version: FORMAT_VERSION, ok, conclusion, caveats, limit, steps };
     Ok((sweep, status))
 }
@@ -157,7 +176,14 @@ fn describe(runner: &Runner<'_>, first: &Workload) -> Setup {
 }
 
 /// Each step has new topics, so that it inherits no backlog.
-fn run_steps(runner: &Runner<'_>, first: &Workload, search: &mut Search, steps: &mut Vec<Step>) -> Result<End> {
+fn run_steps(
+    args: &SweepArgs,
+    runner: &Runner<'_>,
+    first: &Workload,
+    mut rate: f64,
+    search: &mut Search,
+    steps: &mut Vec<Step>,
+) -> Result<End> {
     let (mut workload, mut written) = (first.clone(), 0);
     let mut kept_records = 0;
     let mut has_warned = false;
@@ -172,25 +198,38 @@ fn run_steps(runner: &Runner<'_>, first: &Workload, search: &mut Search, steps: 
         }
         let seconds = (workload.warmup.0 + workload.duration.0).as_secs_f64();
         let volume = Volume::Exactly(((workload.producer_rate * seconds) as u64).saturating_add(kept_records));
-        let bound = |records: u64| format!("a --rate and a --max-rate of up to {}", (records as f64 / seconds).floor());
+        let processes = runner.processes() as f64;
+        let bound = |records: u64| {
+            format!("a --rate and a --max-rate of up to {}", (records as f64 * processes / seconds).floor())
+        };
         match runner.check_volume(&workload, volume, bound) {
             Verdict::Refusal(reason) if steps.is_empty() => bail!(reason),
             Verdict::Refusal(_) => return Ok(End::DiskSpace),
             // The description of the sweep has the warning about its first step.
             Verdict::Warning(text) if !std::mem::replace(&mut has_warned, true) && !steps.is_empty() => {
-                report::note(&terminal::warning(&text));
+                report::note(&format!("warning: {text}"));
             }
             _ => {}
         }
+        split_sweep::begin_step(runner)?;
         let mut topics = OwnTopics::new(runner);
         let mut run = runner.measure(&workload, &mut topics)?;
         run.setup.overview = describe(runner, first).overview;
+        let records = run.measured.throughput.records_with_warmup;
+        written += records * workload.message_size as u64;
+        kept_records += if runner.keeps_topics() { records } else { 0 };
+        if runner.team.is_some() {
+            // The part of one process does not belong in the curve.
+            ensure!(!run.measured.interrupted, Interrupted);
+            if run.measured.has_failed() {
+                return Err(Error::msg(run.measured.failures.first.join("; ")));
+            }
+            run = split_sweep::merge_step(runner, args, &run, rate)?;
+        }
         // A step is short by design, and the sweep has its own caveats.
         run.caveats.clear();
-        let (rate, measured) = (workload.producer_rate, &run.measured);
-        written += measured.throughput.records_with_warmup * workload.message_size as u64;
-        kept_records += if runner.keeps_topics() { measured.throughput.records_with_warmup } else { 0 };
-        let reached = measured.throughput.records_per_s;
+        let measured = &run.measured;
+        let reached = measured.headline().records_per_s;
         let sustained = run.ok && !measured.interrupted && measured.keeps_up();
         let offered = whole(rate);
         let p99 = optional(measured.latency.p99_ms);
@@ -202,7 +241,7 @@ fn run_steps(runner: &Runner<'_>, first: &Workload, search: &mut Search, steps: 
             _ => measured.interrupted.then_some(End::Interrupted),
         };
         // A second attempt replaces the first.
-        steps.retain(|step| step.run.measured.offered_records_per_s != Some(rate));
+        steps.retain(|step| step.offered() != rate);
         steps.push(Step { sustained, run });
         // Dropping the topics reports an error of their deletion, which must not hide the step's own.
         if let Some(end) = end {
@@ -210,21 +249,26 @@ fn run_steps(runner: &Runner<'_>, first: &Workload, search: &mut Search, steps: 
         }
         topics.delete()?;
         let Some(next) = search.next(rate, sustained) else { return Ok(End::Searched) };
-        workload.producer_rate = next;
+        rate = next;
+        workload.producer_rate = rate / processes;
     }
 }
 
 fn conclude(end: End, steps: &[Step]) -> String {
     match (end, steps.iter().find(|step| step.is_saturated())) {
         (End::Failed(reason), _) => format!("A step failed: {reason}"),
+        (End::Departed(departure), _) => departure.to_string(),
         (End::Interrupted, _) => "The sweep was interrupted.".into(),
         (End::VolumeLimit, None) => "The volume limit ended the sweep before saturation; raise --max-bytes.".into(),
         (End::DiskSpace, None) => "The next step would not fit on the brokers' disks; shorten --duration.".into(),
         (End::Searched, None) => "The sweep reached --max-rate before saturation.".into(),
         (_, Some(Step { run, .. })) => {
             let rate = optional(run.measured.offered_records_per_s);
-            match run.thresholds.iter().find(|threshold| threshold.violated) {
-                Some(threshold) => format!("{} ({}) at {rate} records/s.", threshold.condition, threshold.actual),
+            match run.violated() {
+                Some(threshold) => format!(
+                    "The goal was missed at {rate} records/s: {} with {}.",
+                    threshold.condition, threshold.actual
+                ),
                 None => format!("Saturated at {rate} records/s."),
             }
         }
@@ -241,19 +285,21 @@ mod tests {
             let mut search = Search { factor: 2.0, max_rate, ..Search::default() };
             std::iter::successors(Some(100.0), |&rate| search.next(rate, rate <= capacity)).collect::<Vec<_>>()
         };
-        assert_eq!(rates(650.0, 1e9), [100.0, 200.0, 400.0, 800.0, 600.0, 700.0]);
+        assert_eq!(rates(650.0, 1e9), [100.0, 200.0, 400.0, 800.0, 800.0, 600.0, 700.0, 700.0]);
         assert_eq!(rates(650.0, 300.0), [100.0, 200.0, 300.0]);
-        assert_eq!(rates(10.0, 1e9), [100.0, 50.0, 25.0]);
+        assert_eq!(rates(10.0, 1e9), [100.0, 100.0, 50.0, 50.0, 25.0, 25.0]);
     }
 
     #[test]
-    fn a_precise_search_survives_one_stall() {
-        let mut search = Search { factor: 2.0, max_rate: 1e9, is_precise: true, ..Search::default() };
-        let mut steps = 0;
-        let rates = std::iter::successors(Some(200.0), |&rate| {
-            steps += 1;
-            search.next(rate, rate <= 650.0 && steps != 1)
-        });
-        assert_eq!(Vec::from_iter(rates), [200.0, 200.0, 400.0, 800.0, 800.0, 600.0, 700.0, 650.0, 675.0]);
+    fn one_stall_in_any_step_does_not_change_the_result() {
+        for stalled in 1..=12 {
+            let mut search = Search { factor: 2.0, max_rate: 1e9, is_precise: true, ..Search::default() };
+            let mut steps = 0;
+            let rates = std::iter::successors(Some(200.0), |&rate| {
+                steps += 1;
+                search.next(rate, rate <= 650.0 && steps != stalled)
+            });
+            assert_eq!((rates.last(), search.sustained), (Some(675.0), Some(650.0)), "{stalled}");
+        }
     }
 }

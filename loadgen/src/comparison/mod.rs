@@ -4,6 +4,7 @@
 //! gets no ratio. All intervals of a comparison share one risk of a false claim (Bonferroni's method), so more metrics
 //! or more results do not cause more false claims.
 
+pub(crate) mod gate;
 pub(crate) mod series;
 pub(crate) mod session;
 mod statistics;
@@ -28,6 +29,7 @@ pub(crate) enum Judgement {
     Better,
     Worse,
     NotDistinguishable,
+    TooFewRounds,
     NoiseUnknown,
 }
 
@@ -37,6 +39,7 @@ impl Judgement {
             Judgement::Better => "better",
             Judgement::Worse => "worse",
             Judgement::NotDistinguishable => "not distinguishable",
+            Judgement::TooFewRounds => "too few rounds",
             Judgement::NoiseUnknown => "noise unknown",
         }
     }
@@ -85,8 +88,10 @@ impl Metric {
 
     /// Judges result number `index` against the first. Returns `None` if it has no ratio.
     pub(crate) fn judge(&self, index: usize) -> Option<Judgement> {
-        Some(match self.samples[index].ratio?.interval {
+        let ratio = self.samples[index].ratio?;
+        Some(match ratio.interval {
             None => Judgement::NoiseUnknown,
+            Some(_) if ratio.rounds_needed.is_some() => Judgement::TooFewRounds,
             Some([low, high]) if (low..=high).contains(&1.0) => Judgement::NotDistinguishable,
             Some([low, _]) if (low > 1.0) == self.is_rate => Judgement::Better,
             Some(_) => Judgement::Worse,
@@ -159,6 +164,21 @@ impl Comparison {
     pub(crate) fn may_have_drifted(&self) -> bool {
         let first = &self.series[0];
         first.rounds.len() > 1 && self.series[1..].iter().any(|it| it.rounds.len() > 1 && !it.alternates_with(first))
+    }
+
+    /// Says in what way the compared values of result number `index` mean something else than those of the first.
+    pub(crate) fn measure_difference(&self, index: usize) -> Option<String> {
+        let [(first, a), (second, b)] = [0, index].map(|it| (&self.series[it].label, self.series[it].rounds[0].run()));
+        if self.metrics.iter().any(|metric| metric.is_rate) && a.rate_is() != b.rate_is() {
+            return Some(format!(
+                "the rate of {first} counts {}; that of {second} counts {}",
+                a.rate_is(),
+                b.rate_is()
+            ));
+        }
+        let [a, b] = [a, b].map(|run| &run.setup.latency_is);
+        (self.common_rate.is_some() && a != b)
+            .then(|| format!("the latency of {first} has {a}; that of {second} has {b}"))
     }
 
     /// Returns the names of the settings in which the workloads differ.

@@ -42,10 +42,10 @@ impl Saved {
         self.runs().iter().filter_map(|run| run.measured.offered_records_per_s).collect()
     }
 
-    /// Returns the records per second that a run reached, or that a sweep sustained.
+    /// Returns the records per second that a run delivered, or that a sweep sustained.
     pub(crate) fn rate(&self) -> Option<f64> {
         match self {
-            Saved::Run(run) => run.measured.throughput.records_per_s,
+            Saved::Run(run) => run.measured.headline().records_per_s,
             Saved::Sweep(sweep) => sweep.best()?.measured.offered_records_per_s,
         }
     }
@@ -141,6 +141,14 @@ impl Series {
         sorted.sort_by(|a, b| key(a).unwrap_or(0.0).total_cmp(&key(b).unwrap_or(0.0)));
         let failed = self.rounds.iter().find(|round| round.failure().is_some());
         failed.or_else(|| self.rounds.iter().find(|round| !round.run().ok)).unwrap_or(sorted[(sorted.len() - 1) / 2])
+    }
+
+    /// Says which round [`Series::shown`] returns.
+    pub(crate) fn shown_round(&self) -> String {
+        let shown = self.shown();
+        let number = self.rounds.iter().take_while(|round| !std::ptr::eq(*round, shown)).count() + 1;
+        let reason = if shown.failure().is_none() && shown.run().ok { "the median" } else { "which did not pass" };
+        format!("round {number} of {}, {reason}", self.rounds.len())
     }
 
     /// Returns the reason why this series gets no ratio. To leave out only its failed rounds would flatter it.

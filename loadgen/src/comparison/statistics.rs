@@ -9,6 +9,11 @@ use std::f64::consts::FRAC_PI_2;
 /// The assumed drift of a series that did not take turns, in standard deviations of its rounds. More rounds do not
 /// average it away. The data cannot show the real drift.
 const DRIFT: f64 = 0.5;
+/// An interval that includes 1, and reaches beyond this factor, says too little to call two series alike.
+const WIDE: f64 = 1.5;
+/// More rounds are advised only until they would confirm the measured ratio, or at least this one.
+const NOTABLE: f64 = 1.25;
+const MAX_ROUNDS: usize = 100;
 
 /// The conditions of one comparison.
 #[derive(Clone, Copy)]
@@ -26,32 +31,42 @@ pub(crate) struct Ratio {
     pub(crate) estimate: f64,
     /// The lowest and the highest plausible ratio. `None` if a side has only one round.
     pub(crate) interval: Option<[f64; 2]>,
+    /// The rounds that each side needs, if the interval is too wide for a judgement and more rounds would help.
+    pub(crate) rounds_needed: Option<usize>,
 }
 
 impl Ratio {
     /// Divides `values` by `baseline`. Both must be positive and not empty.
     pub(super) fn new(values: &[f64], baseline: &[f64], design: Design) -> Ratio {
         let estimate = geometric_mean(values) / geometric_mean(baseline);
+        let factor = |rounds| margin(values, baseline, rounds, design).hypot(design.resolution).exp();
         let interval = (values.len() > 1 && baseline.len() > 1).then(|| {
-            let factor = margin(values, baseline, design).hypot(design.resolution).exp();
+            let factor = factor([values.len(), baseline.len()]);
             [estimate / factor, estimate * factor]
         });
-        Ratio { estimate, interval }
+        let is_wide = |[low, high]: &[f64; 2]| (*low..=*high).contains(&1.0) && high.max(1.0 / low) > WIDE;
+        let rounds_needed = interval.filter(is_wide).and_then(|_| {
+            let change = estimate.max(1.0 / estimate).max(NOTABLE);
+            let more = Vec::from_iter(values.len().min(baseline.len()) + 1..=MAX_ROUNDS);
+            more.get(more.partition_point(|&rounds| factor([rounds; 2]) >= change)).copied()
+        });
+        Ratio { estimate, interval, rounds_needed }
     }
 }
 
-/// Returns half the width of the interval of the ratio's logarithm.
-fn margin(values: &[f64], baseline: &[f64], design: Design) -> f64 {
-    let rounds = |series: &[f64]| series.len() as f64;
+/// Returns half the width of the interval of the ratio's logarithm, for the noise of the series and these `rounds`.
+fn margin(values: &[f64], baseline: &[f64], rounds: [usize; 2], design: Design) -> f64 {
+    let [own, base] = rounds.map(|rounds| rounds as f64);
     if design.is_paired {
         let ratios = Vec::from_iter(values.iter().zip(baseline).map(|(value, base)| value / base));
-        return student(design.risk, rounds(&ratios) - 1.0) * (log_variance(&ratios) / rounds(&ratios)).sqrt();
+        return student(design.risk, own - 1.0) * (log_variance(&ratios) / own).sqrt();
     }
-    let [a, b] = [values, baseline].map(|series| log_variance(series) * (1.0 / rounds(series) + DRIFT * DRIFT));
+    let [a, b] =
+        [(values, own), (baseline, base)].map(|(it, rounds)| log_variance(it) * (1.0 / rounds + DRIFT * DRIFT));
     if a + b == 0.0 {
         return 0.0;
     }
-    let freedom = (a + b).powi(2) / (a * a / (rounds(values) - 1.0) + b * b / (rounds(baseline) - 1.0));
+    let freedom = (a + b).powi(2) / (a * a / (own - 1.0) + b * b / (base - 1.0));
     student(design.risk, freedom) * (a + b).sqrt()
 }
 

@@ -20,16 +20,21 @@ use engine_runtime::io::{Class, Instant};
 use futures_lite::future;
 use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchResponse, FetchTopic};
 use wire::protocol::{ApiKey, Records};
+use wire::record::{BatchView, batches};
 
-use super::shared::{Metric, Shared, Totals};
+use super::shared::{Shared, Totals};
 use super::verify::{Subscription, Verifier, position_after};
 use super::{CHECK_INTERVAL, payload};
 use crate::failure::{Cause, Failure};
+use crate::result::Metric;
 
 /// The time between a group member's heartbeats, and between its offset commits.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// With retries, a Fetch is abandoned when it is overdue by this long.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(5);
+/// The producers of the thread get a turn after a read of this size, and after this time of verification.
+const MAX_READ_BYTES: usize = 256 << 10;
+const VERIFICATION_SLICE: Duration = Duration::from_micros(50);
 
 /// The settings that all consumers of a run have in common.
 #[derive(Debug, Clone)]
@@ -43,7 +48,7 @@ pub(crate) struct ConsumerSettings {
     pub(crate) sessions: bool,
     /// Whether every record gives a latency sample. Otherwise, records that were due together give one.
     pub(crate) samples_records: bool,
-    /// The limit for all consumers together.
+    /// The limit for all consumers of a subscription together.
     pub(crate) max_records: Option<u64>,
     /// Whether to reconnect after a retriable error, instead of failing the run.
     pub(crate) retries: bool,
@@ -225,6 +230,9 @@ struct Fetcher<'a> {
     /// Zero without a fetch session.
     session_id: i32,
     session_epoch: i32,
+    /// The time within which the broker must respond, unless a quota delays it.
+    timeout: Duration,
+    throttled_until: Instant,
     verifier: Verifier,
     /// The id of this machine's monotonic clock. Due times from other clocks give no latency.
     clock: u16,
@@ -234,7 +242,7 @@ impl<'a> Fetcher<'a> {
     fn new(consumer: &'a Consumer, mut connection: Connection, partitions: &[i32]) -> Result<Self> {
         let ConsumerJob { settings, subscription, .. } = &consumer.job;
         let overdue = if settings.retries { UNRESPONSIVE_AFTER } else { connection.timeout };
-        connection.timeout = Duration::from_millis(settings.max_wait_ms as u64) + overdue;
+        connection.reader.max_read_bytes = MAX_READ_BYTES;
         let positions = partitions.iter().map(|&index| (index, subscription.position(index)));
         Ok(Fetcher {
             consumer,
@@ -243,6 +251,8 @@ impl<'a> Fetcher<'a> {
             positions: positions.filter(|&(index, position)| !subscription.is_end(index, position)).collect(),
             session_id: 0,
             session_epoch: if settings.sessions { 0 } else { -1 },
+            timeout: Duration::from_millis(settings.max_wait_ms as u64) + overdue,
+            throttled_until: Instant::default(),
             verifier: Verifier::new(),
             clock: payload::local_clock_id(),
         })
@@ -263,6 +273,7 @@ impl<'a> Fetcher<'a> {
             }
             let now = client.io.now();
             let response = decode::<FetchRequest<'_>>(&frame, self.version, self.connection.correlation_id)?;
+            self.throttled_until = shared.add_throttle(self.throttled_until, now, response.throttle_time_ms);
             state.borrow_mut().failing_since.retain(|index, _| {
                 let mut returned = response.responses.iter().flat_map(|topic| &topic.partitions);
                 !self.positions.contains_key(index)
@@ -273,14 +284,15 @@ impl<'a> Fetcher<'a> {
             if !fetched.is_empty() || !job.subscription.has_end() {
                 last_progress = now;
             }
+            let cause = if now < self.throttled_until { Cause::Quota } else { Cause::WrongRecords };
             ensure!(
                 now.since(last_progress) < client.cluster.timeout,
-                Cause::WrongRecords.with(format!(
+                cause.with(format!(
                     "partition {partition}: the broker returns no records at offset {position}, before the end offset"
                 ))
             );
             self.request(&fetched).await?;
-            self.verify(&fetched, now, start);
+            self.verify(&fetched, now, start).await;
         }
         Ok(())
     }
@@ -290,6 +302,8 @@ impl<'a> Fetcher<'a> {
         if self.positions.is_empty() {
             return Ok(());
         }
+        self.connection.timeout = self.timeout + self.throttled_until.since(self.consumer.client.io.now());
+        self.connection.renew_login().await?;
         let (settings, topic) = (&self.consumer.job.settings, &self.consumer.job.subscription.topic);
         let convert = |(&partition, &fetch_offset)| FetchPartition {
             partition,
@@ -353,13 +367,31 @@ impl<'a> Fetcher<'a> {
     }
 
     /// Verifies and counts the records of a response that arrived at `now`.
-    fn verify(&mut self, fetched: &[(i32, &[u8])], now: Instant, start: Instant) {
+    async fn verify(&mut self, fetched: &[(i32, &[u8])], now: Instant, start: Instant) {
+        let Consumer { client, shared, .. } = self.consumer;
+        shared.counters(&client.io).consumed.requests += 1;
+        let mut all = fetched.iter().flat_map(|&(partition, records)| {
+            batches(records).map_while(Result::ok).map(move |batch| (partition, batch))
+        });
+        while self.verify_slice(&mut all, now, start) {
+            client.io.yield_now().await;
+        }
+    }
+
+    /// Verifies batches, each with its partition, for [`VERIFICATION_SLICE`]. Returns false if none is left.
+    fn verify_slice<'r>(
+        &mut self,
+        all: &mut impl Iterator<Item = (i32, BatchView<'r>)>,
+        now: Instant,
+        start: Instant,
+    ) -> bool {
         let Consumer { client, shared, job, .. } = self.consumer;
-        let mut totals = Totals { requests: 1, last: now, ..Totals::default() };
+        let end = client.io.now() + VERIFICATION_SLICE;
+        let mut totals = Totals { last: now, ..Totals::default() };
         let mut counters = shared.counters(&client.io);
-        for &(partition, batches) in fetched {
+        let has_more = all.any(|(partition, batch)| {
             let mut last_due = 0;
-            let failures = self.verifier.verify(&job.subscription, partition, batches, |stamped, bytes| {
+            let failures = self.verifier.verify(&job.subscription, partition, &batch, |stamped, bytes| {
                 totals.records += 1;
                 totals.bytes += bytes as u64;
                 let is_new = std::mem::replace(&mut last_due, stamped.due_ns) != stamped.due_ns;
@@ -369,12 +401,13 @@ impl<'a> Fetcher<'a> {
                 }
             });
             failures.into_iter().for_each(|message| shared.fail(Cause::WrongRecords.with(message)));
-        }
+            client.io.now() >= end
+        });
         counters.consumed.add(totals);
-        if let Some(limit) = job.settings.max_records
-            && shared.consumed_records.fetch_add(totals.records, Relaxed) + totals.records >= limit
-        {
+        job.subscription.consumed.fetch_add(totals.records, Relaxed);
+        if job.settings.max_records.is_some_and(|limit| job.subscription.consumed.load(Relaxed) >= limit) {
             shared.stop_consumers.set();
         }
+        has_more
     }
 }

@@ -3,6 +3,7 @@
 //! [`execute`] distributes the [`producer`]s and [`consumer`]s of a [`Plan`] over the load threads. They write to the
 //! [`shared`] state. The [`monitor`] reads that state on its own thread, so a slow terminal cannot delay the load.
 
+pub(crate) mod backpressure;
 pub(crate) mod consumer;
 mod monitor;
 mod observer;
@@ -12,6 +13,7 @@ pub(crate) mod producer;
 mod sampler;
 pub(crate) mod schedule;
 mod shared;
+pub(crate) mod team;
 pub(crate) mod verify;
 
 use std::collections::BTreeSet;
@@ -28,10 +30,12 @@ use crate::failure::Failure;
 use crate::host;
 use crate::report::progress::Progress;
 use crate::result::Measurements;
+use backpressure::Window;
 use consumer::ConsumerJob;
 use monitor::Monitor;
 use producer::ProducerJob;
 use shared::Shared;
+use team::Team;
 use verify::Subscription;
 
 /// The start of the names of the load threads.
@@ -45,10 +49,14 @@ pub(crate) struct Plan {
     pub(crate) survey: Survey,
     /// The time of the start in milliseconds since the Unix epoch. `None` starts once the clients are ready.
     pub(crate) start_at_ms: Option<u64>,
+    /// The other processes of a sweep. The run starts once their clients are ready too.
+    pub(crate) team: Option<Arc<Team>>,
     pub(crate) producers: Vec<ProducerJob>,
     pub(crate) consumers: Vec<ConsumerJob>,
     /// The subscriptions that must receive every record that the producers of this run write.
     pub(crate) subscriptions: Vec<Arc<Subscription>>,
+    /// One for each topic, if the producers must wait for the subscriptions.
+    pub(crate) windows: Vec<Arc<Window>>,
     pub(crate) warmup: Duration,
     /// The warm-up ends early after this many records, so that it cannot use up the run's volume.
     pub(crate) max_warmup_records: u64,
@@ -65,6 +73,12 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
+    /// Returns how many times each produced record must be consumed.
+    fn fan_out(&self) -> u64 {
+        let all = &self.subscriptions;
+        all.iter().take_while(|subscription| Arc::ptr_eq(&subscription.topic, &all[0].topic)).count() as u64
+    }
+
     /// Returns the CPUs on which both a load thread and a shard of a local broker may run.
     pub(crate) fn shared_cpus(&self) -> BTreeSet<usize> {
         &self.own_cpus() & &self.survey.local_cpus(true)

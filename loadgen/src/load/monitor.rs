@@ -6,19 +6,23 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use engine_client::Client;
 use engine_runtime::io::{Class, Instant, Io};
+use futures_lite::future;
+use serde_json::Value;
 use units::{percent, whole};
 
+use super::backpressure::Regulator;
 use super::observer::Observer;
 use super::overload::Backlog;
 use super::sampler::Sampler;
 use super::shared::Shared;
 use super::{Plan, THREAD_NAME, lock};
 use crate::brokers::contention::OwnLoad;
-use crate::failure::Cause;
+use crate::failure::{Cause, Failure};
 use crate::host::{self, Activity};
 use crate::report::progress::Progress;
-use crate::result::{CatchUp, ClusterLoad, LinkLoad, Measurements};
+use crate::result::{CatchUp, ClusterLoad, Cpu, LinkLoad, Measurements, per};
 
 /// The time from the last client being ready to the start. It lets every thread learn the start time in advance.
 const START_DELAY: Duration = Duration::from_millis(30);
@@ -29,6 +33,8 @@ const FAILOVER_REPORT_AGE: Duration = Duration::from_millis(250);
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Load threads that are busy for this share of the time are the bottleneck.
 const SATURATED_SHARE: f64 = 0.85;
+/// Consumers that hold the producers back for this share of the time are the limit.
+const HELD_SHARE: f64 = 0.1;
 
 /// The side that fell behind the offered rate.
 enum Overload {
@@ -43,6 +49,10 @@ pub(super) struct Monitor<'a> {
     start: Instant,
     producer_lag: Backlog,
     consumer_lag: Backlog,
+    regulators: Vec<Regulator<'a>>,
+    /// The polls of the measurement, and those of them at which producers waited for their consumers.
+    polls: u64,
+    held_polls: u64,
     /// The total time in which some client waited for a new leader, and the end of the last poll.
     leaderless: (Duration, Instant),
     /// When the consumers began to read their backlog, until they have caught up.
@@ -59,6 +69,7 @@ impl Monitor<'_> {
             progress.connecting();
             io.sleep(POLL_INTERVAL).await;
         }
+        wait_for_team(io, shared).await;
         wait_for_start_time(io, shared, progress).await;
         let start = start_time(io, shared);
         let observer = Observer::start(io, &shared.plan, start);
@@ -69,6 +80,9 @@ impl Monitor<'_> {
             start,
             producer_lag: Backlog::default(),
             consumer_lag: Backlog::default(),
+            regulators: shared.plan.windows.iter().map(|window| Regulator::new(window, start)).collect(),
+            polls: 0,
+            held_polls: 0,
             leaderless: (Duration::ZERO, start),
             catching_up_since: None,
             catch_up: None,
@@ -87,7 +101,12 @@ impl Monitor<'_> {
         let mut result = monitor.conclude(overload, busy);
         let cores = result.own_cpu.as_ref().map_or(0.0, |cpu| cpu.seconds / (load_s - result.warmup_s).max(0.1));
         let own = OwnLoad { boot_id: host::boot_id(), cpus: shared.plan.own_cpus(), cores };
-        (result.cluster, result.full_disks) = observer.finish(&own, result.warmup_s..load_s).await;
+        let observed = observer.finish(&own, result.warmup_s..load_s).await;
+        result.cluster = observed.load;
+        result.full_disks = observed.full_disks;
+        let reported =
+            observed.cores.map(|cores| Cpu::new(cores * result.throughput.seconds, cores, result.headline()));
+        result.broker_cpu = result.broker_cpu.take().or(reported);
         result.cluster.iter_mut().for_each(|cluster| add_plan(cluster, &shared.plan));
         result.link = fullest_link(&shared.plan, &activity, load_s);
         let deadline = io.now() + STOP_TIMEOUT;
@@ -109,9 +128,11 @@ impl Monitor<'_> {
             self.sampler.end_warmup();
         }
         let elapsed_s = now.since(self.start).as_secs_f64();
-        let expected = produced.records * self.fan_out();
-        // The time that the producers took to write the records that are still unread.
-        let unread_ms = expected.saturating_sub(consumed.records) as f64 / expected.max(1) as f64 * elapsed_s * 1e3;
+        self.sampler.poll(now, produced, consumed);
+        let unread_ms = self.sampler.consumer_lag_s(now, consumed) * 1e3;
+        if now < shared.end(self.start) && !shared.producers.is_done() {
+            self.regulate(now);
+        }
         self.producer_lag.observe(elapsed_s, produced.records);
         self.consumer_lag.observe(elapsed_s, consumed.records);
         let failovers_s = self.failover_seconds(now);
@@ -133,6 +154,25 @@ impl Monitor<'_> {
         !self.is_stopping() || now < *self.deadline.get_or_insert(now + STOP_TIMEOUT)
     }
 
+    /// Moves the producers' windows, and fails the run if a subscription blocks one for too long.
+    fn regulate(&mut self, now: Instant) {
+        let plan = &self.shared.plan;
+        // Missing or corrupt records are never counted as consumed.
+        if lock(&self.shared.failures).count > 0 {
+            return plan.windows.iter().for_each(|window| window.open());
+        }
+        let held = self.regulators.iter_mut().fold(false, |held, regulator| regulator.update(now) | held);
+        if self.sampler.is_measuring() {
+            self.polls += 1;
+            self.held_polls += u64::from(held);
+        }
+        if self.regulators.iter().any(|regulator| regulator.stalled_for(now) > plan.cluster.timeout) {
+            let seconds = plan.cluster.timeout.as_secs_f64();
+            let message = format!("a subscription received none of its acknowledged records for {seconds} s");
+            self.shared.abort(Cause::NoResponse.with(message));
+        }
+    }
+
     /// Returns the total duration of the failovers until `now`. A gap is known only after a while, but it includes
     /// the time before the clients noticed the failure.
     fn failover_seconds(&mut self, now: Instant) -> f64 {
@@ -141,17 +181,17 @@ impl Monitor<'_> {
             *waited += now.since(*polled);
         }
         *polled = now;
-        waited.as_secs_f64().max(lock(&self.shared.gaps).iter().map(|gap| gap.to_s - gap.from_s).sum())
+        let mut gaps_s = 0.0;
+        let mut counted_from_s = f64::MAX;
+        for gap in lock(&self.shared.gaps).iter().rev() {
+            gaps_s += (gap.to_s.min(counted_from_s) - gap.from_s).max(0.0);
+            counted_from_s = counted_from_s.min(gap.from_s);
+        }
+        waited.as_secs_f64().max(gaps_s)
     }
 
     fn is_stopping(&self) -> bool {
         self.shared.interrupted.is_set() || self.shared.aborted.is_set()
-    }
-
-    /// Returns how many times each produced record must be consumed.
-    fn fan_out(&self) -> u64 {
-        let all = &self.shared.plan.subscriptions;
-        all.iter().filter(|subscription| Arc::ptr_eq(&subscription.topic, &all[0].topic)).count() as u64
     }
 
     /// Returns the share of the time in which the load threads ran or waited for a CPU.
@@ -206,7 +246,7 @@ impl Monitor<'_> {
                 ends.all(|(&partition, &end)| subscription.position(partition) >= end)
             });
             let (produced, consumed) = shared.totals();
-            let (expected, consumed_records) = (produced.records * self.fan_out(), consumed.records);
+            let (expected, consumed_records) = (produced.records * shared.plan.fan_out(), consumed.records);
             if is_at_end && consumed_records >= expected {
                 return;
             }
@@ -228,6 +268,8 @@ impl Monitor<'_> {
         // Ctrl-C discards the records that linger, which is no fault of the cluster.
         let is_disturbed = shared.aborted.is_set() || overload.is_some() || !gaps.is_empty();
         let is_measured = self.sampler.is_measuring();
+        let held = per(self.held_polls as f64, self.polls as f64).unwrap_or(0.0);
+        let consumers_fall_behind = self.consumer_lag.overload_ms().is_some();
         // A gap that no acknowledgement has ended lowers the rates like any other.
         let result = self.sampler.finish(gaps.last().map_or(0.0, |gap| gap.to_s));
         // CPU time is the fallback for kernels without scheduler statistics. A spinning thread always looks busy.
@@ -239,7 +281,7 @@ impl Monitor<'_> {
         if let Some(overload) = &overload {
             let (side, lag_ms, reached) = match overload {
                 Overload::Producers { lag_ms } => ("producers", lag_ms, Some(&result.throughput)),
-                Overload::Consumers { lag_ms } => ("consumers", lag_ms, result.consumed.as_ref()),
+                Overload::Consumers { lag_ms } => ("consumers", lag_ms, result.delivered.as_ref()),
             };
             let (subject, remedy) = match loadgen_saturated {
                 true => ("loadgen", "give it more idle CPUs with --cores"),
@@ -256,10 +298,11 @@ impl Monitor<'_> {
             let message = "nothing was measured: the run ended before any record was due after the warm-up";
             shared.fail(Cause::NothingMeasured.with(message));
         }
-        Measurements {
+        let mut result = Measurements {
             offered_records_per_s: offered,
             overloaded: overload.is_some(),
-            consumers_behind: matches!(overload, Some(Overload::Consumers { .. })),
+            producers_held: (!plan.windows.is_empty()).then_some(held),
+            throttled_s: shared.throttled_s(),
             loadgen_busy: busy,
             loadgen_waiting: running.map_or(0.0, |running| busy - running),
             loadgen_saturated,
@@ -272,8 +315,31 @@ impl Monitor<'_> {
             transactions: shared.transactions.load(Relaxed),
             catch_up: self.catch_up,
             ..result
-        }
+        };
+        result.consumers_behind = match overload {
+            Some(overload) => matches!(overload, Overload::Consumers { .. }),
+            None if offered.is_some() => result.producers_keep_up() && !result.consumers_keep_up(),
+            None if result.is_unbounded() => consumers_fall_behind,
+            None => held >= HELD_SHARE,
+        };
+        result
     }
+}
+
+/// Waits until the clients of the other processes of a sweep are ready too.
+async fn wait_for_team(io: &Io, shared: &Shared) {
+    let Some(team) = &shared.plan.team else { return };
+    let stopped = async {
+        while !shared.stop_producers.is_set() {
+            io.sleep(POLL_INTERVAL).await;
+        }
+    };
+    let ready = async {
+        if let Err(error) = team.exchange(&Client::new(io.clone(), shared.plan.cluster.clone()), Value::Null).await {
+            shared.abort(Failure::of("the step cannot start", &error));
+        }
+    };
+    future::or(stopped, ready).await;
 }
 
 /// Returns the time until `--start-at`, which is zero if it has passed or is not set.

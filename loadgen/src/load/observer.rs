@@ -35,6 +35,17 @@ const LAST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct Observer {
     io: Io,
     brokers: Vec<Rc<Observed>>,
+    /// Whether `brokers` are all those of the cluster.
+    has_all: bool,
+}
+
+/// The brokers' own account of a run.
+pub(super) struct Observations {
+    pub(super) load: Option<ClusterLoad>,
+    /// The CPU seconds of all brokers per second. `None` unless every broker reports them.
+    pub(super) cores: Option<f64>,
+    /// A sentence about each broker whose disk was full at any time.
+    pub(super) full_disks: Vec<String>,
 }
 
 struct Observed {
@@ -67,7 +78,8 @@ impl Observer {
             io.spawn(Class::Foreground, observed.clone().sample(client.clone(), start, interval));
             observed
         };
-        Observer { io: io.clone(), brokers: plan.survey.with_stats().map(observe).collect() }
+        let brokers = Vec::from_iter(plan.survey.with_stats().map(observe));
+        Observer { io: io.clone(), has_all: brokers.len() >= plan.cluster.brokers().len().max(1), brokers }
     }
 
     /// Takes a last sample of each broker.
@@ -75,9 +87,8 @@ impl Observer {
         self.brokers.iter().for_each(|broker| broker.is_stopping.set(true));
     }
 
-    /// Returns the load during `measured`, which is in seconds since the start. Also returns a sentence about each
-    /// broker whose disk was full at any time.
-    pub(super) async fn finish(self, own: &OwnLoad, measured: Range<f64>) -> (Option<ClusterLoad>, Vec<String>) {
+    /// Returns the load during `measured`, which is in seconds since the start.
+    pub(super) async fn finish(self, own: &OwnLoad, measured: Range<f64>) -> Observations {
         let deadline = self.io.now() + LAST_SAMPLE_TIMEOUT;
         while !self.brokers.iter().all(|broker| broker.is_done.get()) && self.io.now() < deadline {
             self.io.sleep(CHECK_INTERVAL / 5).await;
@@ -89,7 +100,12 @@ impl Observer {
         };
         let brokers = Vec::from_iter(self.brokers.iter().map(parse));
         let full_disk = |samples: &Samples| samples.taken.iter().find_map(|(_, stats)| stats.describe_full_disk());
-        (usage::summarize(&brokers, own, measured), brokers.iter().filter_map(full_disk).collect())
+        let cores = brokers.iter().map(|samples| samples.cpu_share(&measured, |times| Some(times.process_us)));
+        Observations {
+            cores: if self.has_all { cores.sum() } else { None },
+            load: usage::summarize(&brokers, own, measured),
+            full_disks: brokers.iter().filter_map(full_disk).collect(),
+        }
     }
 }
 

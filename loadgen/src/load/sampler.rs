@@ -2,6 +2,7 @@
 //!
 //! Invariant: every rate is the difference between two snapshots of the same counters, clock and CPU times.
 
+use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use super::lock;
 use super::shared::{Histograms, Shared, Totals};
 use crate::host::cpu_seconds;
 use crate::report::progress::Progress;
-use crate::result::{Cpu, Interval, Measurements, Row, Throughput, per};
+use crate::result::{Cpu, Interval, Measurements, Metric, Row, Throughput, per};
 
 const TICK: Duration = Duration::from_millis(250);
 /// Maximum length of the timeline, which has one row per tick. The report of a longer run has no timeline, only the
@@ -43,6 +44,14 @@ pub(super) struct Sampler<'a> {
     measured_from: Option<Snapshot>,
     tick: Window,
     second: Window,
+    /// The samples after the warm-up, until the last full second.
+    measured: Histograms,
+    /// The time and the consumed totals of the latest poll, and of the two polls around the latest acknowledgement.
+    polled: (Instant, Totals),
+    around_last_ack: [(Instant, Totals); 2],
+    /// The polls that found new acknowledgements, each with the acknowledged records. Only the latest one and those with
+    /// unread records are kept.
+    acknowledged: VecDeque<(Instant, u64)>,
     /// Empty histograms. Swapping them in keeps a load thread's lock short.
     spare: Histograms,
     result: Measurements,
@@ -50,8 +59,23 @@ pub(super) struct Sampler<'a> {
 
 impl<'a> Sampler<'a> {
     pub(crate) fn new(io: &'a Io, shared: &'a Shared, progress: &'a Progress, start: Instant) -> Self {
-        let (measured_from, tick, second, spare, result) = Default::default();
-        let mut sampler = Sampler { io, shared, progress, start, measured_from, tick, second, spare, result };
+        let (measured_from, tick, second, measured, spare, result) = Default::default();
+        let polled = (start, Totals::default());
+        let mut sampler = Sampler {
+            io,
+            shared,
+            progress,
+            start,
+            measured_from,
+            tick,
+            second,
+            measured,
+            polled,
+            around_last_ack: [polled; 2],
+            acknowledged: [(start, 0)].into(),
+            spare,
+            result,
+        };
         let first = Snapshot { at: start, ..sampler.snapshot() };
         (sampler.tick.from, sampler.second.from) = (first, first);
         sampler.measured_from = shared.plan.warmup.is_zero().then_some(first);
@@ -81,6 +105,46 @@ impl<'a> Sampler<'a> {
         for mut counters in self.shared.counters.iter().map(lock) {
             counters.measured_from = counters.measured_from.min(snapshot.at);
         }
+    }
+
+    /// Notes the totals at `now`. The more often, the more exactly the delivered rate ends with the produced one.
+    pub(crate) fn poll(&mut self, now: Instant, produced: Totals, consumed: Totals) {
+        let before = std::mem::replace(&mut self.polled, (now, consumed));
+        if self.acknowledged.back().is_some_and(|(_, records)| *records == produced.records) {
+            return;
+        }
+        self.around_last_ack = [before, self.polled];
+        let read = self.read_by_each(before.1);
+        self.acknowledged.drain(..self.acknowledged.partition_point(|(_, records)| *records <= read));
+        self.acknowledged.push_back((now, produced.records));
+    }
+
+    /// Returns the records that each subscription has read on average, or the maximum if there is no subscription.
+    fn read_by_each(&self, consumed: Totals) -> u64 {
+        consumed.records.checked_div(self.shared.plan.fan_out()).unwrap_or(u64::MAX)
+    }
+
+    /// Returns the consumed totals at `end`, which is not before the last acknowledgement.
+    fn consumed_at(&self, end: Instant) -> Totals {
+        let [(before_at, before), (after_at, after)] = self.around_last_ack;
+        if end > after_at {
+            return self.polled.1;
+        }
+        let share = per(end.since(before_at).as_secs_f64(), after.last.since(before_at).as_secs_f64());
+        let between = |from: u64, to: u64| from + ((to - from) as f64 * share.unwrap_or(1.0).min(1.0)) as u64;
+        Totals {
+            records: between(before.records, after.records),
+            bytes: between(before.bytes, after.bytes),
+            requests: between(before.requests, after.requests),
+            last: end,
+        }
+    }
+
+    /// Returns how long before `at` the producers had written as many records as are `consumed`, in seconds.
+    pub(crate) fn consumer_lag_s(&self, at: Instant, consumed: Totals) -> f64 {
+        let read = self.read_by_each(consumed);
+        let unread = self.acknowledged.get(self.acknowledged.partition_point(|(_, records)| *records <= read));
+        unread.map_or(0.0, |(written, _)| at.since(*written).as_secs_f64())
     }
 
     /// Returns the time at which [`Sampler::tick`] is next due.
@@ -118,17 +182,18 @@ impl<'a> Sampler<'a> {
 
     fn end_second(&mut self, now: Snapshot) {
         let from = std::mem::replace(&mut self.second.from, now).at;
-        for (tag, latencies) in
-            ["produce", "end-to-end", "scheduling-delay"].into_iter().zip(&mut self.second.latencies)
-        {
-            if self.shared.plan.keeps_intervals
-                && let Some(max_ms) = latencies.percentile_ms(100.0)
-            {
-                let (start, length) = (from.since(self.start), now.at.since(from));
-                self.result.intervals.push(Interval { tag, start, length, max_ms, histogram: latencies.encode() });
-            }
-            latencies.clear();
+        let latencies = &mut self.second.latencies;
+        latencies.iter_mut().for_each(|it| it.clear());
+        for counters in &self.shared.counters {
+            std::mem::swap(&mut lock(counters).measured, &mut self.spare);
+            drain(&mut self.spare, latencies);
         }
+        if self.shared.plan.keeps_intervals {
+            let [start_s, length_s] = [from.since(self.start), now.at.since(from)].map(|time| time.as_secs_f64());
+            let interval = |metric| Interval::new(metric, start_s, length_s, &latencies[metric as usize]);
+            self.result.intervals.extend(Metric::ALL.into_iter().filter_map(interval));
+        }
+        drain(latencies, &mut self.measured);
     }
 
     /// Returns the totals that the main fields of the result describe.
@@ -144,6 +209,7 @@ impl<'a> Sampler<'a> {
         let [produce, end_to_end, _] = &window.latencies;
         let latencies = if plan.producers.is_empty() { end_to_end } else { produce };
         let has_both = !plan.subscriptions.is_empty();
+        let consumed_per_s = has_both.then(|| rate(from.consumed.records, now.consumed.records));
         Row {
             second: now.at.since(self.start).as_secs_f64(),
             warmup: !self.is_measuring(),
@@ -154,7 +220,9 @@ impl<'a> Sampler<'a> {
             max_ms: latencies.percentile_ms(100.0),
             in_flight: self.shared.gauges.iter().map(|gauge| gauge.in_flight.load(Relaxed)).sum(),
             lag_ms: self.shared.lag_ms(),
-            consumed_per_s: has_both.then(|| rate(from.consumed.records, now.consumed.records)),
+            consumed_per_s,
+            delivered_per_s: consumed_per_s.map(|rate| rate / plan.fan_out() as f64),
+            consumer_lag_ms: has_both.then(|| self.consumer_lag_s(now.at, now.consumed) * 1e3),
             end_to_end_p99_ms: has_both.then(|| end_to_end.percentile_ms(99.0)).flatten(),
             broker_cores: cores(from.broker_cpu_s, now.broker_cpu_s),
             own_cores: cores(from.own_cpu_s, now.own_cpu_s),
@@ -166,18 +234,28 @@ impl<'a> Sampler<'a> {
     /// A rate ends with its last record, but not before `min_end_s` seconds after the start.
     pub(crate) fn finish(mut self, min_end_s: f64) -> Measurements {
         let to = self.collect();
-        drain(&mut self.tick.latencies, &mut self.second.latencies);
         self.end_second(to);
+        self.poll(to.at, to.produced, to.consumed);
         let (plan, from) = (&self.shared.plan, self.measured_from.unwrap_or(to));
-        let mut measured = Histograms::default();
-        self.shared.counters.iter().for_each(|counters| drain(&mut lock(counters).measured, &mut measured));
-        let [produce, end_to_end, delay] = measured.map(|latencies| latencies.into_summary());
+        let [produce, end_to_end, delay] = std::mem::take(&mut self.measured).map(|latencies| latencies.into_summary());
         let has_both = !plan.subscriptions.is_empty();
         let (latency, end_to_end) =
             if plan.producers.is_empty() { (end_to_end, None) } else { (produce, has_both.then_some(end_to_end)) };
         let warmup_s = from.at.since(self.start).as_secs_f64();
         let min_s = min_end_s - warmup_s;
         let throughput = throughput_between(from.at, min_s, self.primary(&from), self.primary(&to));
+        let end = to.produced.last.max(self.start + Duration::from_secs_f64(min_end_s));
+        let consumed = self.consumed_at(end);
+        let delivered = has_both.then(|| {
+            let each = |all: Totals| Totals {
+                records: all.records.max(from.consumed.records) / plan.fan_out(),
+                bytes: all.bytes.max(from.consumed.bytes) / plan.fan_out(),
+                requests: all.requests.max(from.consumed.requests) / plan.fan_out(),
+                last: from.at,
+            };
+            throughput_between(from.at, throughput.seconds, each(from.consumed), each(consumed))
+        });
+        // The CPU time includes the consumers' work after the end, so it is the cost of all the produced records.
         let cpu = |before: Option<f64>, after: Option<f64>| {
             let seconds = after? - before?;
             Some(Cpu::new(seconds, per(seconds, to.at.since(from.at).as_secs_f64())?, &throughput))
@@ -188,6 +266,8 @@ impl<'a> Sampler<'a> {
         Measurements {
             warmup_s,
             consumed: has_both.then(|| throughput_between(from.at, min_s, from.consumed, to.consumed)),
+            delivered,
+            consumer_lag_s: has_both.then(|| self.consumer_lag_s(end, consumed)),
             latency,
             end_to_end,
             scheduling_delay: (delay.n > 0).then_some(delay),

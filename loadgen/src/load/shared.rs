@@ -11,16 +11,9 @@ use engine_runtime::io::{Instant, Io};
 use super::{Plan, lock};
 use crate::failure::Failure;
 use crate::histogram::Latencies;
-use crate::result::{Compression, Failures, Gap};
+use crate::result::{Compression, Failures, Gap, Metric};
 
-/// The latencies that a run measures. The values index [`Histograms`].
-#[derive(Clone, Copy)]
-pub(super) enum Metric {
-    Produce,
-    EndToEnd,
-    SchedulingDelay,
-}
-
+/// Indexed by [`Metric`].
 pub(super) type Histograms = [Latencies; 3];
 
 /// Cumulative counts of acknowledged or consumed data.
@@ -53,7 +46,7 @@ pub(super) struct Counters {
     pub(crate) compression: Option<Compression>,
     /// The samples since the monitor last collected them.
     pub(crate) recent: Histograms,
-    /// The samples that were due at or after `measured_from`.
+    /// The samples since the last full second that were due at or after `measured_from`.
     pub(crate) measured: Histograms,
     pub(crate) measured_from: Instant,
 }
@@ -131,10 +124,9 @@ pub(super) struct Shared {
     pub(crate) aborted: Flag,
     /// The load threads exit, even if clients still wait for a broker.
     pub(crate) exit: Flag,
-    /// The records consumed by all threads. Counted only if there is a limit.
-    pub(crate) consumed_records: AtomicU64,
     pub(crate) retried_batches: AtomicU64,
     pub(crate) transactions: AtomicU64,
+    throttled_ns: AtomicU64,
     /// The latest time at which a client waited for a new leader.
     pub(crate) last_failover_ns: AtomicU64,
     /// The offset after the last acknowledged record, by topic and partition. Complete once the producers are done.
@@ -160,9 +152,9 @@ impl Shared {
             interrupted: Flag::default(),
             aborted: Flag::default(),
             exit: Flag::default(),
-            consumed_records: 0.into(),
             retried_batches: 0.into(),
             transactions: 0.into(),
+            throttled_ns: 0.into(),
             last_failover_ns: 0.into(),
             acknowledged: Mutex::default(),
             gaps: Mutex::default(),
@@ -242,18 +234,25 @@ impl Shared {
         self.stop_consumers.set();
     }
 
-    /// Records a period in which a partition had records to write but got no acknowledgement. Merges overlaps.
+    /// Records a period in which a partition had records to write but got no acknowledgement.
     pub(crate) fn add_gap(&self, from: Instant, to: Instant, cause: &str) {
         let Some(&start) = self.start.get() else { return };
         let seconds = |time: Instant| time.since(start).as_secs_f64();
-        let mut gap = Gap { from_s: seconds(from), to_s: seconds(to), cause: cause.to_owned() };
-        let mut gaps = lock(&self.gaps);
-        while let Some(earlier) = gaps.pop_if(|earlier| earlier.to_s >= gap.from_s) {
-            gap.to_s = gap.to_s.max(earlier.to_s);
-            if earlier.from_s <= gap.from_s {
-                (gap.from_s, gap.cause) = (earlier.from_s, earlier.cause);
-            }
+        Gap { from_s: seconds(from), to_s: seconds(to), cause: cause.to_owned() }.add_to(&mut lock(&self.gaps));
+    }
+
+    /// Records the throttle time of a response, for a connection that was already throttled `until` some time. Returns
+    /// the time until which the broker may now ignore that connection, at most the cluster's timeout from now.
+    pub(crate) fn add_throttle(&self, until: Instant, now: Instant, throttle_ms: i32) -> Instant {
+        if throttle_ms <= 0 {
+            return until;
         }
-        gaps.push(gap);
+        let end = until.max(now + Duration::from_millis(throttle_ms as u64).min(self.plan.cluster.timeout));
+        self.throttled_ns.fetch_add(end.since(until.max(now)).as_nanos() as u64, Relaxed);
+        end
+    }
+
+    pub(crate) fn throttled_s(&self) -> f64 {
+        self.throttled_ns.load(Relaxed) as f64 / 1e9
     }
 }

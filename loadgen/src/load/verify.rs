@@ -1,6 +1,7 @@
 //! Verifies consumed data: contiguous offsets, checksums, and each producer's records exactly once and in order.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Result, bail, ensure};
@@ -62,6 +63,8 @@ struct Cursor {
 /// One reading of a topic. The members of a group share it, so verification continues across rebalances.
 pub(crate) struct Subscription {
     pub(crate) topic: Arc<Topic>,
+    /// The number of verified records.
+    pub(super) consumed: AtomicU64,
     cursors: BTreeMap<i32, Mutex<Cursor>>,
     /// The offset at which to stop reading each partition. Empty if there is no such limit.
     ends: BTreeMap<i32, i64>,
@@ -74,7 +77,7 @@ impl Subscription {
             let sequences = Sequences { complete: position == 0, ..Sequences::default() };
             (partition, Mutex::new(Cursor { partition, position, sequences }))
         };
-        Arc::new(Subscription { topic, cursors: starts.iter().map(cursor).collect(), ends })
+        Arc::new(Subscription { topic, consumed: 0.into(), cursors: starts.iter().map(cursor).collect(), ends })
     }
 
     pub(super) fn position(&self, partition: i32) -> i64 {
@@ -102,26 +105,23 @@ impl Verifier {
         Verifier { scratch: Scratch::new(), plain: Vec::new(), failures: Vec::new() }
     }
 
-    /// Verifies the records that the subscription has not seen yet, and returns the failures. For each record that
-    /// is intact, calls `on_record` with the header that loadgen wrote into its value, and the value's size in bytes.
-    /// [`position_after`] must have accepted `fetched`.
+    /// Verifies the records of `batch` that the subscription has not seen yet, and returns the failures. For each
+    /// record that is intact, calls `on_record` with the header that loadgen wrote into its value, and the value's size
+    /// in bytes. [`position_after`] must have accepted the batch.
     pub(crate) fn verify(
         &mut self,
         subscription: &Subscription,
         partition: i32,
-        fetched: &[u8],
+        batch: &BatchView<'_>,
         mut on_record: impl FnMut(&Stamped, usize),
     ) -> Vec<String> {
         let mut cursor = lock(&subscription.cursors[&partition]);
-        for batch in batches(fetched).map_while(Result::ok) {
-            if let Err(error) = self.verify_batch(&mut cursor, &batch, &mut on_record) {
-                self.failures
-                    .push(format!("partition {partition}, batch at offset {}: {error:#}", batch.base_offset()));
-                // The rest of the batch was skipped. Do not also report those records as missing.
-                cursor.sequences = Sequences::default();
-            }
-            cursor.position = cursor.position.max(batch.last_offset() + 1);
+        if let Err(error) = self.verify_batch(&mut cursor, batch, &mut on_record) {
+            self.failures.push(format!("partition {partition}, batch at offset {}: {error:#}", batch.base_offset()));
+            // The rest of the batch was skipped. Do not also report those records as missing.
+            cursor.sequences = Sequences::default();
         }
+        cursor.position = cursor.position.max(batch.last_offset() + 1);
         self.failures.drain(..).map(|failure| format!("topic {}, {failure}", subscription.topic.name)).collect()
     }
 

@@ -26,8 +26,10 @@ pub(super) enum Subject {
     Consumers,
     Loadgen,
     Brokers,
-    Offered = 5,
+    Goal,
+    Offered,
     Median,
+    OtherLatency,
 }
 
 /// The meaning of an axis.

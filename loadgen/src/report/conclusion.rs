@@ -4,18 +4,27 @@ use serde::Serialize;
 use units::{count, optional, percent, short_ms, significant, whole};
 
 use super::summary::{self, Table, row};
+use crate::comparison::gate::Outcome;
 use crate::comparison::series::Series;
 use crate::comparison::session::{BrokerPlan, Session};
 use crate::comparison::{Comparison, Judgement, Metric};
 use crate::result::{Durability, Measurements, Resource, RunResult, Saved};
 
 /// Returns the warning that precedes everything else.
-pub(super) fn workload_warning(comparison: &Comparison) -> Option<String> {
+pub(super) fn first_warning(comparison: &Comparison) -> Option<String> {
+    if let Some(difference) = (1..comparison.series.len()).find_map(|index| comparison.measure_difference(index)) {
+        return Some(format!("the results measured different things: {difference}"));
+    }
     let names = Vec::from_iter(comparison.workload_differences()).join(", ");
     (!names.is_empty()).then(|| format!("the workloads differ in {names}, so a difference may not be the brokers'"))
 }
 
-/// Returns one sentence about each result but the first.
+/// Describes the outcome of a `--fail-if` condition.
+pub(super) fn outcome(Outcome { result, condition, actual, violated }: &Outcome) -> String {
+    format!("--fail-if '{condition}' {} by {result}: {actual}", if *violated { "is met" } else { "is not met" })
+}
+
+/// Returns the conclusion about each result but the first.
 pub(super) fn sentences(comparison: &Comparison) -> Vec<String> {
     let base = &comparison.series[0].label;
     let sentence = |(index, series): (usize, &Series)| {
@@ -25,10 +34,20 @@ pub(super) fn sentences(comparison: &Comparison) -> Vec<String> {
             let names = Vec::from_iter(with(judgement).map(|metric| metric.name)).join(", ");
             (!names.is_empty()).then(|| format!("{} than {base} in {names}", judgement.name()))
         }));
+        let names = |judgement| Vec::from_iter(with(judgement).map(|metric| metric.name)).join(", ");
+        let needed = with(Judgement::TooFewRounds).filter_map(|it| it.samples[index].ratio?.rounds_needed).max();
+        let too_few = needed.map(|rounds| {
+            let names = names(Judgement::TooFewRounds);
+            format!("There are too few rounds to judge {label} in {names}; about {rounds} of each are needed.")
+        });
         if !differences.is_empty() {
-            format!("{label} is {}.", differences.join(", and "))
+            let sentence = format!("{label} is {}.", differences.join(", and "));
+            Vec::from_iter([sentence].into_iter().chain(too_few)).join(" ")
         } else if with(Judgement::NotDistinguishable).next().is_some() {
-            format!("{label} is not distinguishable from {base}.")
+            let rest = too_few.map(|text| format!(" in {}. {text}", names(Judgement::NotDistinguishable)));
+            format!("{label} is not distinguishable from {base}{}", rest.as_deref().unwrap_or("."))
+        } else if let Some(too_few) = too_few {
+            too_few
         } else if with(Judgement::NoiseUnknown).next().is_some() {
             format!("{label} against {base}: with a single run, the noise is unknown. Repeat both with --rounds 6.")
         } else {
@@ -56,7 +75,7 @@ pub(super) struct Cells {
 pub(super) fn cells(metric: &Metric, index: usize) -> Cells {
     let sample = &metric.samples[index];
     let ratio = sample.ratio.map(|ratio| match ratio.interval {
-        Some([_, high]) if high > ratio.estimate * 100.0 => format!("{:.2}× (too few rounds)", ratio.estimate),
+        Some([_, high]) if high > ratio.estimate * 100.0 => format!("{:.2}×", ratio.estimate),
         Some([low, high]) => format!("{:.2}× ({low:.2} to {high:.2})", ratio.estimate),
         None => format!("{:.2}×", ratio.estimate),
     });
@@ -148,8 +167,12 @@ pub(super) fn details(comparison: &Comparison) -> Vec<Table> {
             rows.push(row(label, runs.iter().map(|(_, run)| optional(value(&run.measured)))));
         }
     };
-    add("records/s", |it| it.throughput.records_per_s);
-    add("MB/s", |it| it.throughput.mb_per_s);
+    add("delivered records/s", |it| it.delivered.as_ref()?.records_per_s);
+    add("delivered MB/s", |it| it.delivered.as_ref()?.mb_per_s);
+    let is_consume = runs.iter().any(|(_, run)| run.setup.command == "consume");
+    let side = if is_consume { "" } else { "produced " };
+    add(&format!("{side}records/s"), |it| it.throughput.records_per_s);
+    add(&format!("{side}MB/s"), |it| it.throughput.mb_per_s);
     if comparison.common_rate.is_some() {
         add("produce p50, ms", |it| it.latency.p50_ms);
         add("produce p99, ms", |it| it.latency.p99_ms);
@@ -170,10 +193,7 @@ pub(super) fn details(comparison: &Comparison) -> Vec<Table> {
 
 /// Says which round the rest of a report shows.
 pub(super) fn shown_round(series: &Series) -> String {
-    let shown = series.shown();
-    let number = series.rounds.iter().take_while(|round| !std::ptr::eq(*round, shown)).count() + 1;
-    let reason = if shown.failure().is_none() && shown.run().ok { "the median" } else { "which did not pass" };
-    format!("The details are those of round {number} of {}, {reason}.", series.rounds.len())
+    format!("The details are those of {}.", series.shown_round())
 }
 
 /// The answer of a tuning session.
@@ -207,11 +227,16 @@ impl Advice {
         let rounds = count(all[0].rounds.len(), "round");
         let mut reason = format!("In {rounds}, \"{best}\" averaged {}.", cells(metric, 0).mean);
         let second = metric.samples[1].ratio;
+        let needed = metric.samples.iter().filter_map(|sample| sample.ratio?.rounds_needed).max();
         if let Some(ratio) = second {
             let side = if ratio.estimate < 1.0 { "lower" } else { "higher" };
-            let noise = if metric.judge(1) == Some(Judgement::Worse) { "more than" } else { "within" };
+            let noise = match metric.judge(1) {
+                Some(Judgement::Worse) => "is more than the noise",
+                Some(Judgement::TooFewRounds) => "so few rounds cannot confirm",
+                _ => "is within the noise",
+            };
             let change = percent((ratio.estimate - 1.0).abs());
-            reason += &format!(" \"{}\" was {change} {side}, which is {noise} the noise.", all[1].label);
+            reason += &format!(" \"{}\" was {change} {side}, which {noise}.", all[1].label);
         }
         let limit = all[0].shown().limit();
         if ![Resource::OfferedRate, Resource::Unknown].contains(&limit.resource) {
@@ -226,8 +251,13 @@ impl Advice {
             reason += &format!(" Some rounds fell behind {} records/s; lower --rate to compare the p99.", whole(rate));
         } else if limit.resource == Resource::Loadgen {
             reason += " That can hide differences between the plans; give it more idle CPUs with --loadgen-cores.";
-        } else if !tied.is_empty() {
+        } else if !tied.is_empty() && needed.is_none() {
             reason += " More --rounds or a longer --duration can resolve smaller differences.";
+        }
+        if let Some(rounds) = needed {
+            reason += &format!(" Measure again with --rounds {rounds}.");
+            let flags = flags_to_copy(&format!("\"{best}\" leads so far"), session.plan(best));
+            return Advice { headline: format!("There are too few rounds to find {goal}"), reason, flags };
         }
         if tied.len() == all.len() - 1 {
             let flags = flags_to_copy(&format!("No plan is proven better than \"{best}\""), session.plan(best));

@@ -7,13 +7,13 @@ use std::time::{Duration, UNIX_EPOCH};
 use anyhow::Result;
 use minijinja::{Environment, HtmlEscape, Value};
 use serde::Serialize;
-use units::{decimal_size, optional, short, significant};
+use units::{decimal_size, optional, short, short_ms, significant};
 
 use super::chart::{Band, Chart, Point, Rendered, Scale, Subject};
 use super::heat_map::HeatMap;
 use super::summary::{self, Facts, Table};
 use crate::histogram::Summary;
-use crate::result::{Limit, Measurements, Row, RunResult, Step, SweepResult};
+use crate::result::{Limit, Measurements, Row, RunResult, Step, SweepResult, Throughput};
 
 const CURVE_POINTS: usize = 70;
 const HISTOGRAM_BUCKETS_PER_DECADE: f64 = 12.0;
@@ -155,8 +155,8 @@ pub(crate) fn run(run: &RunResult, lead: String) -> Result<String> {
                 if run.setup.command == "consume" { "consumed" } else { "produced" },
                 series(rows, |row| Some(row.records_per_s)),
             )
-            .line_of(Subject::Consumers, "consumed", series(rows, |row| row.consumed_per_s)),
-        over_time("CPU", "Busy cores. Brokers appear only if they run on the same machine.", CORES)
+            .line_of(Subject::Consumers, "delivered", series(rows, |row| row.delivered_per_s)),
+        over_time("CPU", "Busy cores. Brokers appear here only if they run on the same machine.", CORES)
             .line_of(Subject::Brokers, "brokers", series(&measured.series, |row| row.broker_cores))
             .line_of(Subject::Loadgen, "loadgen", series(&measured.series, |row| row.own_cores)),
     ];
@@ -204,15 +204,16 @@ pub(crate) fn sweep(sweep: &SweepResult, lead: String) -> Result<String> {
         color: 0xe5484d,
         range: rate.unwrap_or(0.0)..f64::MAX,
     });
+    let latencies = Chart::new("Latency against throughput", RATE_CAPTION, RATE, Scale::Latency)
+        .bands(bands.as_slice())
+        .line_of(Subject::Producers, "produce p99", by_rate(sweep, |step| step.latency.p99_ms))
+        .line_of(Subject::Consumers, "end-to-end p99", by_rate(sweep, |step| step.end_to_end.as_ref()?.p99_ms))
+        .line_of(Subject::Median, "produce p50", by_rate(sweep, |step| step.latency.p50_ms));
     let charts = vec![
-        Chart::new("Latency against throughput", RATE_CAPTION, RATE, Scale::Latency)
-            .bands(bands.as_slice())
-            .line_of(Subject::Producers, "produce p99", by_rate(sweep, |step| step.latency.p99_ms))
-            .line_of(Subject::Consumers, "end-to-end p99", by_rate(sweep, |step| step.end_to_end.as_ref()?.p99_ms))
-            .line_of(Subject::Median, "produce p50", by_rate(sweep, |step| step.latency.p50_ms)),
+        with_goals(latencies, sweep),
         Chart::new("Throughput against offered load", "Records per second. The lines part at saturation.", RATE, RATE)
             .bands(bands.as_slice())
-            .line_of(Subject::Producers, "reached", by_rate(sweep, |step| step.throughput.records_per_s))
+            .line_of(Subject::Producers, "reached", by_rate(sweep, |step| step.headline().records_per_s))
             .line_of(Subject::Offered, "offered", by_rate(sweep, |step| step.offered_records_per_s)),
         percentiles,
         Chart::new("CPU against offered load", "Busy cores.", RATE, CORES)
@@ -226,7 +227,7 @@ pub(crate) fn sweep(sweep: &SweepResult, lead: String) -> Result<String> {
         command: "sweep".into(),
         lead,
         ok: Some(sweep.ok),
-        verdict: summary::sweep_verdict(sweep),
+        verdict: format!("{}\n{}", summary::sweep_verdict(sweep), sweep.conclusion),
         tiles: sweep.best().map(tiles).unwrap_or_default(),
         tables: vec![summary::sweep_table(sweep)],
         footnote: "The numbers at the top of the page are those of the highest sustained rate.".into(),
@@ -235,6 +236,22 @@ pub(crate) fn sweep(sweep: &SweepResult, lead: String) -> Result<String> {
     page.warnings.extend(sweep.caveats.iter().cloned());
     page.sections.extend(summary::durability(&sweep.steps[0].run).map(|fact| ("Topics".into(), vec![fact])));
     page.render(charts)
+}
+
+/// Adds a line for the limit of each `--fail-if` condition on a latency, and one for that latency if it has none.
+fn with_goals(mut chart: Chart, sweep: &SweepResult) -> Chart {
+    let last = &sweep.steps[sweep.steps.len() - 1];
+    for (index, goal) in last.run.thresholds.iter().enumerate() {
+        let Some(limit_ms) = goal.limit_ms else { continue };
+        let name = goal.condition.split(['<', '>']).next().unwrap_or_default().trim();
+        if !["p50", "p99", "e2e.p99"].contains(&name) {
+            let point = |step: &Step| (step.offered(), step.run.thresholds.get(index).and_then(|it| it.actual_ms));
+            chart = chart.line_of(Subject::OtherLatency, name, sweep.steps.iter().map(point).collect());
+        }
+        let line = vec![(0.0, Some(limit_ms)), (last.offered(), Some(limit_ms))];
+        chart = chart.line_of(Subject::Goal, &format!("goal: {name} at {}", short_ms(limit_ms)), line);
+    }
+    chart
 }
 
 fn series(rows: &[Row], value: fn(&Row) -> Option<f64>) -> Vec<Point> {
@@ -283,9 +300,16 @@ fn tiles(run: &RunResult) -> Vec<Tile> {
         unit,
         detail,
     });
-    let mb = format!("{} MB/s", optional(measured.throughput.mb_per_s));
-    let mut tiles = vec![tile("throughput", measured.throughput.records_per_s, "records/s", mb)];
-    for (name, latency) in summary::latencies(run).into_iter().take(2) {
+    let rate =
+        |label, of: &Throughput| tile(label, of.records_per_s, "records/s", format!("{} MB/s", optional(of.mb_per_s)));
+    let mut tiles =
+        vec![rate(if measured.delivered.is_some() { "delivered" } else { "throughput" }, measured.headline())];
+    if measured.is_unbounded() || measured.catch_up.is_some() {
+        tiles.push(rate("produced", &measured.throughput));
+        tiles.push(tile("consumer lag", measured.consumer_lag_s, "s", "at the end".into()));
+    }
+    // With a backlog, the lag takes the place of the end-to-end latency.
+    for (name, latency) in summary::latencies(run).into_iter().take(if tiles.len() > 1 { 1 } else { 2 }) {
         let detail = format!("p50 {} ms, max {} ms", optional(latency.p50_ms), optional(latency.max_ms));
         tiles.push(tile(&format!("{name} p99"), latency.p99_ms, "ms", detail));
     }

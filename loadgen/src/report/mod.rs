@@ -5,6 +5,7 @@ mod conclusion;
 mod heat_map;
 pub(crate) mod hlog;
 pub(crate) mod html;
+pub(crate) mod json;
 pub(crate) mod progress;
 pub(crate) mod summary;
 pub(crate) mod terminal;
@@ -19,9 +20,14 @@ pub(crate) fn print(text: &str) {
     let _ = writeln!(std::io::stdout(), "{text}");
 }
 
-/// Like [`print()`], to standard error.
+/// Escapes the control characters of a text that a file, an option or a broker has supplied.
+pub(crate) fn printable(text: &str) -> String {
+    text.chars().map(|it| if it.is_control() { it.escape_default().collect() } else { it.to_string() }).collect()
+}
+
+/// Like [`print()`], to standard error, for one line without styles.
 pub(crate) fn note(text: &str) {
-    let _ = std::io::stderr().write_all(format!("{text}\n").as_bytes());
+    let _ = std::io::stderr().write_all((printable(text) + "\n").as_bytes());
 }
 
 /// Renders and writes a file, if it was requested.

@@ -90,5 +90,9 @@ impl Progress {
 }
 
 fn behind(row: &Row, min_ms: f64) -> String {
-    if row.lag_ms >= min_ms { format!("  behind {:.0} ms", row.lag_ms) } else { String::new() }
+    match row.consumer_lag_ms {
+        _ if row.lag_ms >= min_ms => format!("  behind {:.0} ms", row.lag_ms),
+        Some(ms) if ms >= 1000.0 => format!("  lag {:.1} s", ms / 1e3),
+        _ => String::new(),
+    }
 }

@@ -7,7 +7,9 @@ use serde_json::Value;
 use units::{count, decimal_size, optional, percent, significant, whole};
 
 use crate::histogram::Summary;
-use crate::result::{ClusterLoad, Cpu, Durability, Limit, Measurements, RunResult, SweepResult, Throughput, per};
+use crate::result::{
+    ClusterLoad, Cpu, Durability, Limit, Measurements, Resource, RunResult, SweepResult, Throughput, per,
+};
 
 /// A report lists this many of the longest gaps, and counts the others.
 const MAX_LISTED_GAPS: usize = 5;
@@ -75,8 +77,26 @@ pub(super) fn facts(run: &RunResult) -> Facts {
         decimal_size(total.bytes),
         significant(total.seconds)
     );
-    let mut facts = vec![("measured", volume), ("throughput", rates(total))];
-    facts.extend(measured.consumed.iter().map(|consumed| ("consumed", rates(consumed))));
+    let mut facts = vec![("measured", volume)];
+    match &measured.delivered {
+        Some(delivered) => {
+            let [records, mb] = [delivered.records_per_s, delivered.mb_per_s].map(optional);
+            let subscriptions = run.setup.settings.get("subscriptionsPerTopic").and_then(Value::as_u64);
+            let each =
+                subscriptions.filter(|count| *count > 1).map(|count| format!(" to each of {count} subscriptions"));
+            facts.push(("throughput", format!("{records} records/s, {mb} MB/s delivered{}", each.unwrap_or_default())));
+            facts.push(("produced", rates(total)));
+        }
+        None => facts.push(("throughput", rates(total))),
+    }
+    if let Some(lag_s) = measured.consumer_lag_s {
+        let held =
+            measured.producers_held.map(|share| format!("; the producers waited {} of the time", percent(share)));
+        facts.push(("lag", format!("{} s at the end{}", significant(lag_s), held.unwrap_or_default())));
+    }
+    if measured.throttled_s > 0.0 {
+        facts.push(("throttled", format!("{} s by quotas, over all connections", significant(measured.throttled_s))));
+    }
     facts.extend(measured.compression.map(|it| {
         let [before, after] = [it.uncompressed_bytes, it.compressed_bytes].map(decimal_size);
         ("compression", format!("ratio {}; {before} of batches became {after}", significant(it.ratio)))
@@ -94,11 +114,11 @@ pub(super) fn facts(run: &RunResult) -> Facts {
             .push(("catch-up", format!("{} in {} s, {rate} MB/s", decimal_size(catch_up.bytes), significant(seconds))));
     }
     let mut longest = Vec::from_iter(&measured.gaps);
-    longest.sort_by(|a, b| (b.to_s - b.from_s).total_cmp(&(a.to_s - a.from_s)));
+    longest.sort_by(|a, b| b.seconds().total_cmp(&a.seconds()));
     for gap in longest.into_iter().take(MAX_LISTED_GAPS) {
         facts.push((
             "gap",
-            format!("{} s, starting at {:.1} s ({})", significant(gap.to_s - gap.from_s), gap.from_s, gap.cause),
+            format!("{} s, starting at {:.1} s ({})", significant(gap.seconds()), gap.from_s, gap.cause),
         ));
     }
     if measured.gaps.len() > MAX_LISTED_GAPS {
@@ -161,6 +181,9 @@ pub(super) fn warnings(run: &RunResult) -> Vec<String> {
         let records = count(measured.unacknowledged_records as usize, "record");
         warnings.push(format!("{records} remained unacknowledged, and the latencies omit such records"));
     }
+    if measured.is_unbounded() && measured.consumers_behind {
+        warnings.push("the consumers fell ever further behind, so no pipeline can sustain the produced rate".into());
+    }
     for (id, cause) in measured.cluster.iter().flat_map(|cluster| &cluster.slow_brokers) {
         warnings.push(format!("the controller named broker {id} as slow ({cause}); see `corelog explain`"));
     }
@@ -209,17 +232,18 @@ pub(super) fn verdict(run: &RunResult) -> String {
 }
 
 pub(crate) fn sweep_verdict(sweep: &SweepResult) -> String {
-    let best = sweep.best().map_or("No rate was sustained".into(), |run| {
-        let [rate, p99] = [run.measured.offered_records_per_s, run.measured.latency.p99_ms].map(optional);
-        format!("Sustained {rate} records/s with a p99 of {p99} ms")
-    });
-    format!("{best}.\n{}", sweep.conclusion)
+    sweep.best().map_or("No rate was sustained.".into(), |run| {
+        let Measurements { offered_records_per_s, latency, .. } = &run.measured;
+        let [rate, mb, p99] = [*offered_records_per_s, run.measured.headline().mb_per_s, latency.p99_ms].map(optional);
+        format!("Sustained {rate} records/s ({mb} MB/s) with a p99 of {p99} ms.")
+    })
 }
 
 pub(super) fn sweep_table(sweep: &SweepResult) -> Table {
     let header = ["offered/s", "reached/s", "MB/s", "p50 ms", "p99 ms", "e2e p99", "own CPU", "sustained"];
     let rows = sweep.steps.iter().map(|step| {
-        let Measurements { offered_records_per_s, throughput, latency, end_to_end, own_cpu, .. } = &step.run.measured;
+        let Measurements { offered_records_per_s, latency, end_to_end, own_cpu, .. } = &step.run.measured;
+        let throughput = step.run.measured.headline();
         let (end_to_end, cores) =
             (end_to_end.as_ref().and_then(|summary| summary.p99_ms), own_cpu.as_ref().map(|cpu| cpu.cores));
         let values = [
@@ -233,6 +257,7 @@ pub(super) fn sweep_table(sweep: &SweepResult) -> Table {
         ];
         let sustained = match step.sustained {
             true => "yes",
+            false if step.is_saturated() && step.run.limit.resource == Resource::OfferedRate => "missed goal",
             false if step.is_saturated() => "no",
             false => "interrupted",
         };

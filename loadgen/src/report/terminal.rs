@@ -6,26 +6,24 @@ use console::style;
 use units::{optional, short_ms, significant};
 
 use super::chart::{percentile_label, round_values};
+use super::printable;
 use super::summary::{self, Facts, Table};
 use crate::histogram::{Latencies, MEDIAN_NINES};
 use crate::result::{Limit, RunResult, Setup, SweepResult};
 
 const COLUMNS: usize = 80;
 const LABEL_COLUMNS: usize = 12;
+/// Scripts parse the other facts, which therefore stay on one line.
+const WRAPPED_FACTS: [&str; 3] = ["flags", "evidence", "next"];
 const PLOT_COLUMNS: usize = 64;
 const PLOT_ROWS: u32 = 8;
 const BAR_COLUMNS: usize = 50;
 
 /// Describes a run before it starts.
 pub(crate) fn setup(setup: &Setup) -> String {
-    let title = style(format!("loadgen {} {}", setup.command, setup.name)).bold();
-    let overview = setup
-        .overview
-        .iter()
-        .map(|(label, text)| (label.clone(), if label == "flags" { wrap(text) } else { text.clone() }));
-    let lines = [title.to_string(), facts(&overview.collect())]
-        .into_iter()
-        .chain(setup.warnings.iter().map(|text| warning(text)));
+    let title = style(printable(&format!("loadgen {} {}", setup.command, setup.name))).bold();
+    let lines =
+        [title.to_string(), facts(&setup.overview)].into_iter().chain(setup.warnings.iter().map(|text| warning(text)));
     lines.map(|line| line + "\n").collect()
 }
 
@@ -37,12 +35,13 @@ pub(crate) fn run(run: &RunResult) -> String {
         blocks.push(format!(
             "{}\n{}",
             table(&summary::latency_table(run)),
-            style(format!("({})", run.setup.latency_is)).dim()
+            style(format!("({})", printable(&run.setup.latency_is))).dim()
         ));
     }
-    blocks.push(facts(&summary::facts(run)));
+    // The latency of a growing backlog says little, so the rates come first.
+    blocks.insert(if run.measured.is_unbounded() { 0 } else { blocks.len() }, facts(&summary::facts(run)));
     let mut last: Vec<_> = summary::warnings(run).iter().map(|text| warning(text)).collect();
-    last.extend(summary::problems(run).iter().map(|problem| style(problem).red().to_string()));
+    last.extend(summary::problems(run).iter().map(|problem| style(printable(problem)).red().to_string()));
     last.push(verdict(run.ok, &summary::verdict(run)));
     blocks.extend([last.join("\n"), limit(&run.limit)]);
     blocks.join("\n\n")
@@ -62,7 +61,7 @@ pub(crate) fn sweep(sweep: &SweepResult) -> String {
     let durability = sweep.steps.first().and_then(|step| summary::durability(&step.run));
     let mut last = Vec::from_iter(durability.map(|fact| facts(&vec![fact])));
     last.extend(sweep.caveats.iter().map(|text| warning(text)));
-    last.push(verdict(sweep.ok, &summary::sweep_verdict(sweep)));
+    last.extend([verdict(sweep.ok, &summary::sweep_verdict(sweep)), printable(&sweep.conclusion)]);
     let blocks = [
         titled("p99 produce latency by offered records/s, log scale", &bars(rows.collect())),
         table(&summary::sweep_table(sweep)),
@@ -73,7 +72,7 @@ pub(crate) fn sweep(sweep: &SweepResult) -> String {
 }
 
 fn limit(limit: &Limit) -> String {
-    facts(&summary::limit(limit).into_iter().map(|(label, text)| (label, wrap(&text))).collect())
+    facts(&summary::limit(limit))
 }
 
 /// Breaks the text of a fact into lines that fit beside its label.
@@ -93,6 +92,8 @@ fn break_lines(text: &str, columns: usize) -> Vec<String> {
 }
 
 pub(crate) fn table(table: &Table) -> String {
+    let cells = |row: &Vec<String>| Vec::from_iter(row.iter().map(|cell| printable(cell)));
+    let table = Table { header: cells(&table.header), rows: table.rows.iter().map(cells).collect() };
     let width = |column: usize| {
         table.rows.iter().chain([&table.header]).map(|row| row[column].chars().count()).max().unwrap_or(0)
     };
@@ -108,16 +109,21 @@ fn titled(title: &str, body: &str) -> String {
 }
 
 fn facts(facts: &Facts) -> String {
-    facts.iter().map(|(label, text)| format!("{:<11} {text}", style(label).dim())).collect::<Vec<_>>().join("\n")
+    let line = |(label, text): &(String, String)| {
+        let text = printable(text);
+        let text = if WRAPPED_FACTS.contains(&label.as_str()) { wrap(&text) } else { text };
+        format!("{:<11} {text}", style(printable(label)).dim())
+    };
+    Vec::from_iter(facts.iter().map(line)).join("\n")
 }
 
-pub(crate) fn warning(text: &str) -> String {
-    format!("{} {text}", style("warning:").yellow())
+fn warning(text: &str) -> String {
+    format!("{} {}", style("warning:").yellow(), printable(text))
 }
 
 fn verdict(ok: bool, text: &str) -> String {
     let status = style(summary::status(ok)).bold();
-    format!("{}: {text}", if ok { status.green() } else { status.red() })
+    format!("{}: {}", if ok { status.green() } else { status.red() }, printable(text))
 }
 
 fn histogram(latencies: &Latencies) -> String {

@@ -75,6 +75,16 @@ pub(crate) struct State {
     pub(crate) produce_error: Option<ErrorCode>,
     /// The fields in which the statistics differ from those of an idle broker of release 0.2.0.
     pub(crate) stats: Option<Value>,
+    /// The time that each Fetch request takes.
+    pub(crate) fetch_delay: Duration,
+    /// The total and partition limits, the minimum and the wait of the latest Fetch request.
+    pub(crate) fetch_limits: [i32; 4],
+    /// The throttle time of the next Produce response. The request after it waits that long.
+    pub(crate) throttle_ms: i32,
+    pub(crate) throttled: Duration,
+    pub(crate) session_lifetime_ms: i64,
+    /// For each login on a connection that was in use, the API of its previous request.
+    pub(crate) renewed_after: Vec<ApiKey>,
 }
 
 #[derive(Clone)]
@@ -115,6 +125,7 @@ impl Broker {
 
     fn serve(&self, mut stream: TcpStream) -> Option<()> {
         stream.set_nodelay(true).ok()?;
+        let mut previous = ApiKey::ApiVersions;
         loop {
             let mut size = [0; 4];
             stream.read_exact(&mut size).ok()?;
@@ -123,6 +134,11 @@ impl Broker {
             if self.state().closed_ports.contains(&self.port) {
                 return None;
             }
+            let key = RequestHeader::decode(&mut Decoder::new(&frame)).ok()?.api_key;
+            if key == ApiKey::SaslHandshake && previous != ApiKey::ApiVersions {
+                self.state().renewed_after.push(previous);
+            }
+            previous = key;
             stream.write_all(&self.respond(&frame)?).ok()?;
         }
     }
@@ -141,7 +157,8 @@ impl Broker {
             ApiKey::SaslAuthenticate => handle(frame, |request: SaslAuthenticateRequest<'_>| {
                 let is_valid = *request.auth_bytes == *b"\0alice\0open-sesame";
                 let error = if is_valid { ErrorCode::None } else { ErrorCode::SaslAuthenticationFailed };
-                Some(SaslAuthenticateResponse { error_code: error.into(), ..Default::default() })
+                let session_lifetime_ms = self.state().session_lifetime_ms;
+                Some(SaslAuthenticateResponse { error_code: error.into(), session_lifetime_ms, ..Default::default() })
             }),
             ApiKey::InitProducerId => handle(frame, |_: InitProducerIdRequest<'_>| {
                 Some(InitProducerIdResponse { producer_id: 1, ..Default::default() })
@@ -152,11 +169,17 @@ impl Broker {
             // No transaction ever begins.
             ApiKey::AddPartitionsToTxn => None,
             ApiKey::CreateTopics => handle(frame, |request: CreateTopicsRequest<'_>| {
-                self.state().topics.insert(request.topics[0].name.to_string(), Log::default());
+                let exists = {
+                    let State { topics, topics_exist, .. } = &mut *self.state();
+                    let name = request.topics[0].name.to_string();
+                    let exists = *topics_exist || topics.contains_key(&name);
+                    topics.entry(name).or_default();
+                    exists
+                };
                 let configs = request.topics[0].configs.iter();
                 self.state().configs =
                     configs.map(|it| (it.name.to_string(), it.value.as_deref().unwrap().to_owned())).collect();
-                let error = if self.state().topics_exist { ErrorCode::TopicAlreadyExists } else { ErrorCode::None };
+                let error = if exists { ErrorCode::TopicAlreadyExists } else { ErrorCode::None };
                 let topics = vec![CreatableTopicResult { error_code: error.into(), ..Default::default() }];
                 Some(CreateTopicsResponse { topics, ..Default::default() })
             }),
@@ -176,6 +199,12 @@ impl Broker {
                 let mut stats = json!({
                     "node_id": 0, "version": "0.2.0", "io_backend": "epoll", "start_time_ms": 1, "clock_ms": 1,
                     "cores": [], "disks": [], "produce_latency": {"counts": [], "sum_us": 0},
+                });
+                // The broker uses half a CPU.
+                let uptime_us = engine_runtime::io::linux::wall_clock_ms() * 1000;
+                stats["cpu_times"] = json!({
+                    "boot_id": "remote", "uptime_us": uptime_us, "process_us": uptime_us / 2,
+                    "threads": [], "cpus": [], "quotas": [],
                 });
                 stats.as_object_mut()?.extend(self.state().stats.as_ref()?.as_object()?.clone());
                 Some(CorelogNodeStatsResponse { body: stats.to_string().into_bytes().into(), ..Default::default() })
@@ -232,7 +261,10 @@ impl Broker {
 
     fn produce<'a>(&self, request: ProduceRequest<'a>) -> Option<ProduceResponse<'a>> {
         let (topic, delay) = (&request.topic_data[0], self.state().delay);
-        std::thread::sleep(delay);
+        let throttled = std::mem::take(&mut self.state().throttled);
+        std::thread::sleep(delay + throttled);
+        let throttle_time_ms = std::mem::take(&mut self.state().throttle_ms);
+        self.state().throttled = Duration::from_millis(throttle_time_ms as u64);
         let batch = BatchView::parse(topic.partition_data[0].records.as_ref()?.slices().next()?).unwrap();
         let State { topics, fault, max_records, produce_error, .. } = &mut *self.state();
         if let Some(max) = *max_records {
@@ -245,6 +277,7 @@ impl Broker {
         let partition_responses =
             [PartitionProduceResponse { error_code: error.into(), base_offset, ..Default::default() }].into();
         Some(ProduceResponse {
+            throttle_time_ms,
             responses: [TopicProduceResponse { partition_responses, ..Default::default() }].into(),
             ..Default::default()
         })
@@ -252,6 +285,10 @@ impl Broker {
 
     fn fetch<'a>(&self, request: FetchRequest<'a>) -> Option<FetchResponse<'a>> {
         let (topic, mut records) = (&request.topics[0], Vec::new());
+        self.state().fetch_limits =
+            [request.max_bytes, topic.partitions[0].partition_max_bytes, request.min_bytes, request.max_wait_ms];
+        let delay = self.state().fetch_delay;
+        std::thread::sleep(delay);
         for (_, batch) in self
             .state()
             .topics

@@ -26,6 +26,7 @@ impl Results {
         let mut run = self.template.clone();
         run["started_unix_ms"] = json!(started_ms);
         run["records_per_s"] = json!(rate);
+        run["delivered"]["records_per_s"] = json!(rate);
         run
     }
 
@@ -51,6 +52,18 @@ impl Results {
         let output = self.lab.bare_command(command).output().unwrap();
         assert!(output.stderr.is_empty(), "{output:?}");
         Vec::from_iter(String::from_utf8_lossy(&output.stdout).split_whitespace()).join(" ")
+    }
+
+    /// Writes the file `session`, with the plans a and b.
+    fn write_session(&self) {
+        let plans = ["a", "b"].map(|name| {
+            let file = format!("{name}.json");
+            let flags = format!("--{name}");
+            json!({"name": name, "flags": flags, "shards": [0], "network": [], "metadata": 0, "results": [file]})
+        });
+        let cpus = json!([{"cpu": 0, "core": 0, "node": 0}]);
+        let session = json!({"command_line": [], "cpus": cpus, "load_cpus": [1], "warnings": [], "plans": plans});
+        self.lab.write("session", &session.to_string());
     }
 
     fn compare(&self, a: &Value, b: &Value) -> String {
@@ -108,14 +121,7 @@ fn latency_is_compared_only_at_equal_rates() {
 #[test]
 fn a_plan_is_recommended_only_for_a_real_lead() {
     let results = Results::new();
-    let plans = ["a", "b"].map(|name| {
-        let file = format!("{name}.json");
-        let flags = format!("--{name}");
-        json!({"name": name, "flags": flags, "shards": [0], "network": [], "metadata": 0, "results": [file]})
-    });
-    let cpus = json!([{"cpu": 0, "core": 0, "node": 0}]);
-    let session = json!({"command_line": [], "cpus": cpus, "load_cpus": [1], "warnings": [], "plans": plans});
-    results.lab.write("session", &session.to_string());
+    results.write_session();
     let rank = |rate| results.output("rank session --html page", &results.rounds(0, 100.0), &results.rounds(5, rate));
     let clear = rank(150.0);
     assert!(clear.contains("\"b\" has the highest rate") && clear.contains("Start the broker with: --b"), "{clear}");
@@ -204,4 +210,79 @@ fn a_page_shows_a_command_as_code() {
     lab.write("a.json", &result.to_string());
     lab.output("compare a.json --html page");
     assert!(lab.read("page").contains("Try <code>loadgen sweep</code>.") && !lab.read("page").contains('`'));
+}
+
+#[test]
+fn a_large_difference_in_few_noisy_rounds_asks_for_more() {
+    let results = Results::new();
+    let rounds = |first_ms: u64, rates: [f64; 3]| {
+        let rounds =
+            rates.into_iter().zip(0u64..).map(|(rate, index)| results.closed_loop(first_ms + 10 * index, rate));
+        json!({"rounds": Vec::from_iter(rounds)})
+    };
+    let [slow, fast] = [rounds(0, [100.0, 140.0, 70.0]), rounds(5, [500.0, 400.0, 620.0])];
+    let text = results.compare(&slow, &fast);
+    assert!(text.ends_with("too few rounds to judge b in rate; about 4 of each are needed."), "{text}");
+    results.write_session();
+    let text = results.output("rank session --html page", &slow, &fast);
+    assert!(text.contains("too few rounds to find the highest rate") && text.contains("--rounds 4"), "{text}");
+}
+
+#[test]
+fn a_gate_fails_on_a_confirmed_change_and_on_a_missing_value() {
+    let results = Results::new();
+    let at_p99 = |first_ms: u64, ms: f64| {
+        let rounds = NOISE.iter().cycle().skip(first_ms as usize).zip(0..4).map(|(noise, index)| {
+            let mut run = results.open_loop(100.0, ms * noise);
+            run["started_unix_ms"] = json!(first_ms + 10 * index);
+            run
+        });
+        json!({"rounds": Vec::from_iter(rounds)})
+    };
+    let gate = |condition: &str, a: &Value, b: &Value, status| {
+        results.lab.write("a.json", &a.to_string());
+        results.lab.write("b.json", &b.to_string());
+        results.lab.run(&format!("compare a.json b.json --fail-if {condition} --json result.json --html page"), status)
+    };
+    let base = at_p99(0, 2.0);
+    let failed = gate("p99>+10%", &base, &at_p99(1, 3.0), 3);
+    assert!(failed["ok"] == false && failed["thresholds"][0]["actual"].as_str().unwrap().starts_with("+50% (+"));
+    assert!(failed["metrics"][0]["results"][1]["judgement"] == "worse", "{failed}");
+    assert!(results.lab.read("page").contains("is met by b: +50%"));
+    for unconfirmed in [1.0, 2.0, 2.22] {
+        assert_eq!(gate("p99>+10%", &base, &at_p99(1, unconfirmed), 0)["ok"], true);
+    }
+    gate("p99>2.5ms", &base, &at_p99(1, 2.48), 3);
+    gate("p99>2.5ms", &at_p99(1, 3.0), &base, 0);
+    let fast = results.rounds(0, 100.0);
+    gate("rate<-10%", &fast, &results.rounds(5, 70.0), 3);
+    gate("rate<-10%", &fast, &results.rounds(5, 130.0), 0);
+    for (condition, other) in [("p99>+10%", &fast), ("rate<-10%", &fast["rounds"][0]), ("e2e.p99>+10%", &fast)] {
+        gate(condition, &fast, other, 3);
+    }
+}
+
+#[test]
+fn a_rate_of_0_3_0_is_not_taken_for_a_delivered_one() {
+    let results = Results::new();
+    let new = results.rounds(0, 100.0);
+    let mut old = new.clone();
+    old["rounds"].as_array_mut().unwrap().iter_mut().for_each(|round| round["delivered"] = Value::Null);
+    let text = results.compare(&old, &new);
+    assert!(text.starts_with("warning: the results measured different things: the rate of a counts ack"), "{text}");
+    results.lab.run("compare a.json b.json --fail-if rate<-10%", 3);
+}
+
+#[test]
+fn gaps_of_merged_runs_are_not_joined() {
+    let results = Results::new();
+    let [a, b] = [("a", 0.0), ("b", 1.0)].map(|(id, first_s)| {
+        let mut run = results.closed_loop(0, 100.0);
+        let gap = |index: i32| first_s + 2.0 * f64::from(index);
+        run["gaps"] = (0..4).map(|it| json!({"from_s": gap(it), "to_s": gap(it) + 1.2, "cause": id})).collect();
+        run["ids"] = json!([id]);
+        run
+    });
+    let text = results.output("merge a.json b.json --fail-if gap>2s", &a, &b);
+    assert!(text.contains("8 in all, the longest 1.20 s") && text.contains("'gap>2s' passed"), "{text}");
 }

@@ -7,7 +7,11 @@
 
 mod broker;
 mod comparisons;
+mod delivery;
+mod exports;
 mod failures;
+mod sweeps;
+mod workloads;
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -445,6 +449,11 @@ fn runs_that_start_together_merge_into_the_sum_of_their_histograms() {
         assert_eq!(buckets(&merged[latency]), sum);
     }
     assert!(lab.read("page").contains("2 processes"));
+    let delivered = |run: &Value| run["delivered"]["records"].as_u64().unwrap();
+    assert_eq!(delivered(&merged), delivered(&a) + delivered(&b));
+    lab.output("merge a b --hlog log --fail-if rate>2k");
+    assert_eq!(exports::logged(&lab.read("log"), ""), buckets(&merged["latency"]));
+    assert_eq!(lab.run("merge a b --json result.json --fail-if rate<2k", 3)["ok"], false);
 
     lab.assert_rejected("merge a a", "repeats a run");
     lab.assert_rejected("merge result.json b", "repeats a run");
@@ -453,19 +462,4 @@ fn runs_that_start_together_merge_into_the_sum_of_their_histograms() {
     lab.write("later", &later.to_string());
     lab.assert_rejected("merge a later", "did not overlap in time");
     lab.assert_rejected("run --start-at 2020-01-01T00:00:00Z", "must be in the future");
-}
-
-#[test]
-fn ctrl_c_marks_the_step_of_a_sweep_as_interrupted() {
-    let lab = Lab::new(State::default());
-    let sweep = "sweep simple -s partitionsPerTopic=1 -s consumerGroups=false --warmup 0 -r 200 -d 10m -q";
-    let mut child = lab.command(sweep).stdout(Stdio::piped()).spawn().unwrap();
-    while lab.broker.state().topics.values().all(|log| log.received < 10) {
-        assert!(child.try_wait().unwrap().is_none());
-        std::thread::sleep(Duration::from_millis(10));
-    }
-    Command::new("sh").args(["-c", &format!("kill -INT {}", child.id())]).status().unwrap();
-    let output = String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap();
-    assert!(output.lines().any(|line| line.starts_with("200 ") && line.ends_with(" interrupted")), "{output}");
-    assert!(output.contains("the sweep ended before saturation"), "{output}");
 }

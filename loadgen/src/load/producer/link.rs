@@ -10,7 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, Error, Result, ensure};
 use bytes::Bytes;
 use engine_client::Broker;
-use engine_client::connection::{CLIENT_ID, FrameReader, decode};
+use engine_client::connection::{CLIENT_ID, Connection, decode};
 use engine_client::error::{check_with_message, is_retriable, retriable, within};
 use engine_client::transaction::MAX_TRANSACTIONAL_PRODUCE_VERSION;
 use engine_runtime::io::local::Notify;
@@ -23,8 +23,8 @@ use super::queues::{Batch, Outage};
 use super::{Batching, Producer, UNRESPONSIVE_AFTER};
 use crate::failure::{Cause, Failure};
 use crate::load::payload::Stamp;
-use crate::load::shared::{Metric, Shared, Totals};
-use crate::result::Compression;
+use crate::load::shared::{Shared, Totals};
+use crate::result::{Compression, Metric};
 
 /// Maximum number of buffers in one socket write. Requests that are ready at the same time are combined into one write
 /// until it reaches this limit or `WRITE_BYTES`.
@@ -44,6 +44,15 @@ struct InFlight {
     batches: Vec<Batch>,
 }
 
+/// The state of a link's SASL session.
+#[derive(Clone, Copy)]
+enum Login {
+    /// Holds the time at which to log in again.
+    Valid(Option<Instant>),
+    /// The handshake is in flight behind the Produce requests. The receiving task completes the login.
+    Renewing { correlation_id: i32, sent: Instant },
+}
+
 pub(super) struct Link {
     pub(crate) broker: Broker,
     stream: OnceCell<Stream>,
@@ -54,6 +63,9 @@ pub(super) struct Link {
     in_flight: RefCell<VecDeque<InFlight>>,
     /// The time of the latest response, or of the link's creation.
     last_response: Cell<Instant>,
+    /// The time until which the broker reads no request, because of a quota (KIP-219).
+    throttled_until: Cell<Instant>,
+    login: Cell<Login>,
     is_closed: Cell<bool>,
     /// Wakes the sending task.
     notify: Notify,
@@ -72,6 +84,8 @@ impl Link {
             ready,
             in_flight,
             last_response,
+            throttled_until: Cell::default(),
+            login: Login::Valid(None).into(),
             is_closed,
             notify,
         });
@@ -94,21 +108,29 @@ impl Link {
         self.in_flight.borrow().len()
     }
 
-    /// Returns how long the link has waited for its connection or its oldest request.
+    /// Returns how long the link has waited for its connection or its oldest request, since the end of any throttle.
     pub(crate) fn waiting_for(&self, now: Instant) -> Duration {
         let idle = if self.is_connected() { now } else { self.last_response.get() };
-        now.since(self.in_flight.borrow().front().map_or(idle, |request| request.sent))
+        now.since(self.oldest_request().unwrap_or(idle).max(self.throttled_until.get()))
+    }
+
+    /// Returns the time at which the oldest unanswered request was sent.
+    fn oldest_request(&self) -> Option<Instant> {
+        match (self.in_flight.borrow().front(), self.login.get()) {
+            (Some(&InFlight { sent, .. }), _) | (None, Login::Renewing { sent, .. }) => Some(sent),
+            (None, Login::Valid(_)) => None,
+        }
     }
 
     /// Records the wait for the oldest request as a gap, if it is long enough.
     pub(crate) fn report_stall(&self, shared: &Shared, now: Instant) {
-        if let Some(request) = self.in_flight.borrow().front() {
-            self.report_wait(shared, request.sent, now);
+        if let Some(sent) = self.oldest_request() {
+            self.report_wait(shared, sent, now);
         }
     }
 
     fn report_wait(&self, shared: &Shared, sent: Instant, now: Instant) {
-        let since = self.last_response.get().max(sent);
+        let since = self.last_response.get().max(sent).max(self.throttled_until.get());
         if now.since(since) >= MIN_STALL {
             shared.add_gap(since, now, &format!("{}: no response", self.broker));
         }
@@ -165,8 +187,8 @@ impl Link {
             return;
         }
         producer.last_error.replace(Some(Failure::of(&self.broker, &error)));
+        let outage = self.outage(self.oldest_request().unwrap_or(producer.client.io.now()), &error);
         let (requests, mut queues) = (self.in_flight.take(), producer.queues.borrow_mut());
-        let outage = self.outage(requests.front().map_or(producer.client.io.now(), |request| request.sent), &error);
         for batch in requests.into_iter().flat_map(|request| request.batches) {
             producer.shared.retried_batches.fetch_add(1, Relaxed);
             queues.retry(batch, &outage);
@@ -184,11 +206,28 @@ impl Link {
         self.resolved.set(Some((connection.address, io.now())));
         let max_version = producer.transactional_id.as_ref().map_or(i16::MAX, |_| MAX_TRANSACTIONAL_PRODUCE_VERSION);
         let version = connection.versions.highest(ApiKey::Produce)?.min(max_version);
-        let (stream, mut correlation_id) = (self.stream.get_or_init(|| connection.stream), connection.correlation_id);
-        io.spawn(Class::Foreground, self.clone().receive(producer.clone(), connection.reader, version));
-        let can_send = || self.in_flight() < settings.max_in_flight && !self.ready.borrow().is_empty();
+        let stream = self.stream.get_or_init(|| connection.stream.clone());
+        let mut correlation_id = connection.correlation_id;
+        let versions = connection.versions.clone();
+        self.login.set(Login::Valid(connection.login_due));
+        io.spawn(Class::Foreground, self.clone().receive(producer.clone(), connection, version));
+        let can_send = || {
+            let has_space = self.in_flight() < settings.max_in_flight && matches!(self.login.get(), Login::Valid(_));
+            has_space && !self.ready.borrow().is_empty()
+        };
         while !self.is_closed.get() {
             self.notify.wait_until(|| (can_send() || self.is_closed.get()).then_some(())).await;
+            if let Login::Valid(Some(due)) = self.login.get()
+                && io.now() >= due
+                && let Some(credentials) = &producer.client.cluster.security.credentials
+            {
+                correlation_id = correlation_id.wrapping_add(1);
+                self.login.set(Login::Renewing { correlation_id, sent: io.now() });
+                let version = versions.highest(ApiKey::SaslHandshake)?;
+                let frame = request_frame(version, correlation_id, Some(CLIENT_ID), &credentials.handshake())?;
+                stream.write(frame).await.context("failed while writing to the broker")?;
+                continue;
+            }
             let (mut chunks, mut bytes) = (Vec::new(), 0);
             while can_send() && chunks.len() < WRITE_CHUNKS && bytes < WRITE_BYTES {
                 correlation_id = correlation_id.wrapping_add(1);
@@ -259,14 +298,25 @@ impl Link {
         Ok(request_frame(version, correlation_id, Some(CLIENT_ID), &request)?)
     }
 
-    async fn receive(self: Rc<Self>, producer: Rc<Producer>, mut reader: FrameReader, version: i16) {
+    async fn receive(self: Rc<Self>, producer: Rc<Producer>, mut connection: Connection, version: i16) {
         while !self.is_closed.get() {
-            match reader.next().await.and_then(|frame| self.handle_response(&producer, &frame, version)) {
+            match self.receive_one(&producer, &mut connection, version).await {
                 Ok(()) if self.ready.borrow().is_empty() => {}
                 Ok(()) => self.notify.notify(),
                 Err(error) => self.fail(&producer, error),
             }
         }
+    }
+
+    async fn receive_one(&self, producer: &Producer, connection: &mut Connection, version: i16) -> Result<()> {
+        let frame = connection.reader.next().await?;
+        let (Login::Renewing { correlation_id, .. }, 0) = (self.login.get(), self.in_flight()) else {
+            return self.handle_response(producer, &frame, version);
+        };
+        connection.correlation_id = correlation_id;
+        Box::pin(connection.finish_login(&frame)).await?;
+        self.login.set(Login::Valid(connection.login_due));
+        Ok(())
     }
 
     fn handle_response(&self, producer: &Producer, frame: &[u8], version: i16) -> Result<()> {
@@ -285,7 +335,10 @@ impl Link {
             }
             check_with_message(result.error_code, result.error_message.as_deref())?;
             Ok(Some(result.base_offset))
-        })
+        })?;
+        let now = self.last_response.get();
+        self.throttled_until.update(|until| producer.shared.add_throttle(until, now, response.throttle_time_ms));
+        Ok(())
     }
 
     /// Records the outcome of a request. `base_offset` returns the result for a batch's position and partition.
@@ -337,6 +390,7 @@ impl Link {
         }
         let bytes = records * settings.format.value_bytes as u64;
         counters.produced.add(Totals { records, bytes, requests: 1, last: now });
+        producer.add_to_backlog(records);
         if queues.is_settled() {
             producer.settled.notify();
         }

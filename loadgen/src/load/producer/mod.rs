@@ -25,11 +25,13 @@ use engine_runtime::io::local::Notify;
 use engine_runtime::io::{Class, Instant};
 use futures_lite::future;
 
+use super::backpressure::Window;
 use super::payload::{self, BatchFormat, Template};
 use super::schedule::{Arrival, Random, Schedule};
-use super::shared::{Metric, Shared};
+use super::shared::Shared;
 use super::{CHECK_INTERVAL, lock};
 use crate::failure::{Cause, Failure};
+use crate::result::Metric;
 use link::{Link, MIN_STALL};
 use queues::Queues;
 
@@ -37,6 +39,8 @@ use queues::Queues;
 const MAX_QUEUED_ARRIVALS: usize = 8 << 20;
 /// The pacer yields after this many steps of its schedule.
 const MAX_STEPS_PER_SLICE: usize = 16 << 10;
+/// How often a producer that waits for its consumers looks at its window.
+const WINDOW_INTERVAL: Duration = Duration::from_millis(10);
 /// After this long without a response, a producer checks whether the leader has changed.
 const UNRESPONSIVE_AFTER: Duration = Duration::from_secs(1);
 /// Brokers remember only this many batches of an idempotent producer for deduplication.
@@ -138,6 +142,8 @@ pub(crate) struct ProducerJob {
     pub(crate) partitions: Vec<i32>,
     /// Whether nothing else writes to these partitions, so that acknowledged offsets must be consecutive.
     pub(crate) is_exclusive: bool,
+    /// The limit on the consumers' backlog, for a closed loop.
+    pub(crate) window: Option<Arc<Window>>,
 }
 
 struct Producer {
@@ -154,6 +160,8 @@ struct Producer {
     settled: Notify,
     /// The start of the run or of a commit, until the next transaction has begun.
     paused_since: Cell<Option<Instant>>,
+    /// The acknowledged records of the open transaction.
+    uncommitted: Cell<u64>,
     /// The first permanent error of a link.
     error: RefCell<Option<anyhow::Error>>,
     /// The latest retriable error of a link. A broker that stops gives other errors before it closes its connections.
@@ -189,6 +197,7 @@ pub(super) async fn run(client: Rc<Client>, shared: &Arc<Shared>, index: usize) 
         links: RefCell::default(),
         settled: Notify::default(),
         paused_since: Cell::default(),
+        uncommitted: Cell::default(),
         error: RefCell::default(),
         last_error: RefCell::default(),
     });
@@ -223,6 +232,9 @@ impl Producer {
         if let Some(rate) = settings.rate {
             io.spawn(Class::Foreground, self.clone().pace(start, rate));
         }
+        if let Some(window) = self.job.window.clone() {
+            io.spawn(Class::Foreground, self.clone().follow_window(window));
+        }
         let is_finished = || self.queues.borrow().is_finished();
         let Some((mut transactions, interval)) = transactions.zip(settings.transaction_interval) else {
             self.queues.borrow_mut().resume();
@@ -245,8 +257,30 @@ impl Producer {
             self.paused_since.set(Some(io.now()));
             transactions.commit().await?;
             self.shared.transactions.fetch_add(1, Relaxed);
+            self.job.window.iter().for_each(|window| window.add_readable(self.uncommitted.take()));
         }
         Ok(())
+    }
+
+    /// Counts acknowledged records towards the consumers' backlog, as soon as they can be read.
+    fn add_to_backlog(&self, records: u64) {
+        if self.transactional_id.is_some() {
+            self.uncommitted.set(self.uncommitted.get() + records);
+        } else if let Some(window) = &self.job.window {
+            window.add_readable(records);
+        }
+    }
+
+    /// Lets the partitions that wait for the consumers continue, or notice the end of the run.
+    async fn follow_window(self: Rc<Self>, window: Arc<Window>) {
+        let io = &self.client.io;
+        while self.queues.borrow().remaining > 0 {
+            io.sleep_aligned(WINDOW_INTERVAL).await;
+            let mut queues = self.queues.borrow_mut();
+            if !window.is_full() || io.now() >= queues.end {
+                queues.release();
+            }
+        }
     }
 
     /// Queues the arrivals of an open loop. It wakes once per linger period, not once per record.

@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::sync::Arc;
 
 use anyhow::{Result, ensure};
 use bytes::Bytes;
@@ -15,6 +16,7 @@ use engine_runtime::io::Instant;
 
 use super::link::Link;
 use super::{Batching, Partitioner, ProducerJob};
+use crate::load::backpressure::Window;
 use crate::load::schedule::Random;
 
 /// A batch from its first send to its acknowledgement. Its allocations are then reused.
@@ -51,6 +53,8 @@ struct Partition {
     link: Option<Rc<Link>>,
     /// Whether the partition is in its link's `ready` queue.
     is_queued: bool,
+    /// Whether the partition is in [`Queues::held`].
+    is_held: bool,
     /// Whether only one batch may be in flight.
     is_probing: bool,
     outage: Option<Outage>,
@@ -74,6 +78,9 @@ pub(super) struct Queues {
     unacknowledged: usize,
     /// Whether new batches must wait: before the start, and between transactions.
     is_paused: bool,
+    window: Option<Arc<Window>>,
+    /// The slots of the partitions that wait for space in the window, in the order of their turns.
+    held: Vec<usize>,
     is_closed_loop: bool,
     is_idempotent: bool,
     is_exclusive: bool,
@@ -99,6 +106,8 @@ impl Queues {
             end: Instant(u64::MAX),
             unacknowledged: 0,
             is_paused: true,
+            window: job.window.clone(),
+            held: Vec::new(),
             is_closed_loop: settings.rate.is_none(),
             is_idempotent: settings.idempotent,
             is_exclusive: job.is_exclusive,
@@ -132,8 +141,8 @@ impl Queues {
 
     fn can_send(&self, partition: &Partition) -> bool {
         let has_new = !partition.arrivals.is_empty() || self.is_closed_loop && self.remaining > 0;
-        (has_new && !self.is_paused || !partition.retries.is_empty())
-            && !(partition.is_probing && partition.in_flight > 0)
+        let must_wait = self.is_paused || partition.is_held && partition.outage.is_none();
+        (has_new && !must_wait || !partition.retries.is_empty()) && !(partition.is_probing && partition.in_flight > 0)
     }
 
     /// Queues the partition at its link, if it can send a batch.
@@ -158,6 +167,13 @@ impl Queues {
             return None;
         }
         let retry = self.partitions[slot].retries.pop_front();
+        // Only an acknowledgement ends an outage, so waiting would make it look longer.
+        let may_wait = retry.is_none() && self.partitions[slot].outage.is_none();
+        if may_wait && self.window.as_ref().is_some_and(|window| window.is_full()) {
+            self.partitions[slot].is_held = true;
+            self.held.push(slot);
+            return None;
+        }
         let keeps_sequence = retry.is_some() && self.is_idempotent;
         let mut batch = retry.unwrap_or_else(|| self.new_batch(slot, now));
         let partition = &mut self.partitions[slot];
@@ -272,6 +288,13 @@ impl Queues {
     pub(crate) fn resume(&mut self) {
         self.is_paused = false;
         (0..self.partitions.len()).for_each(|slot| self.offer(slot));
+    }
+
+    pub(crate) fn release(&mut self) {
+        for slot in std::mem::take(&mut self.held) {
+            self.partitions[slot].is_held = false;
+            self.offer(slot);
+        }
     }
 
     pub(crate) fn discard_unsent(&mut self) {

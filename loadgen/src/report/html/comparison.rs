@@ -8,6 +8,7 @@ use super::{
     CORES, INTERVAL_CAPTION, PERCENTILE_CAPTION, Page, RATE, RATE_CAPTION, TIME, by_rate, command, curve, limit,
     machine, quote, render_template, series, setup,
 };
+use crate::comparison::gate::Outcome;
 use crate::comparison::session::{BrokerPlan, CpuPlace, Session};
 use crate::comparison::{Comparison, Metric};
 use crate::report::chart::{Chart, PALETTE, Point, Scale};
@@ -126,14 +127,20 @@ pub(crate) fn rounds(comparison: &Comparison) -> Result<String> {
     lead.render()
 }
 
-pub(crate) fn results(comparison: &Comparison) -> Result<String> {
-    let page = Page {
+pub(crate) fn results(comparison: &Comparison, outcomes: &[Outcome]) -> Result<String> {
+    let gates = |violated| outcomes.iter().filter(move |it| it.violated == violated).map(conclusion::outcome);
+    let mut page = Page {
+        problems: gates(true).collect(),
         title: Vec::from_iter(comparison.series.iter().map(|it| it.label.as_str())).join(" vs "),
         verdict: conclusion::sentences(comparison).join(" "),
         lead: Lead { warnings: conclusion::warnings(comparison), ..Lead::new(comparison) }.render()?,
         commands: comparison.series.iter().map(|it| command(it.shown().run())).collect(),
         ..details(comparison)
     };
+    let passed = Vec::from_iter(gates(false).map(|text| ("passed".to_owned(), text)));
+    if !passed.is_empty() {
+        page.sections.insert(0, ("Conditions".into(), passed));
+    }
     page.render(charts(comparison))
 }
 
@@ -167,7 +174,7 @@ pub(crate) fn plans(comparison: &Comparison, session: &Session) -> Result<String
 fn details(comparison: &Comparison) -> Page {
     let mut page = Page {
         command: "compare".into(),
-        first_warning: conclusion::workload_warning(comparison),
+        first_warning: conclusion::first_warning(comparison),
         tables: conclusion::details(comparison),
         ..Page::default()
     };
@@ -211,7 +218,7 @@ fn charts(comparison: &Comparison) -> Vec<Chart> {
     }
     charts.extend([
         of_runs(Chart::new("Throughput", "Records per second.", TIME, RATE), |run| {
-            series(run.measured.rows(), |row| Some(row.records_per_s))
+            series(run.measured.rows(), |row| row.delivered_per_s.or(Some(row.records_per_s)))
         }),
         of_runs(Chart::new("Broker CPU", "Busy cores.", TIME, CORES), |run| {
             series(&run.measured.series, |row| row.broker_cores)

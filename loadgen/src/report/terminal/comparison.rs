@@ -2,17 +2,20 @@
 
 use console::style;
 
-use super::{COLUMNS, break_lines, table, titled, warning};
+use super::{COLUMNS, break_lines, table, titled, verdict};
+use crate::comparison::gate::Outcome;
 use crate::comparison::session::Session;
 use crate::comparison::{Comparison, Judgement, Metric};
 use crate::report::conclusion::{self, Advice, Cells};
+use crate::report::printable;
 
-pub(crate) fn results(comparison: &Comparison) -> String {
-    let mut blocks = vec![warnings(conclusion::workload_warning(comparison))];
+pub(crate) fn results(comparison: &Comparison, outcomes: &[Outcome]) -> String {
+    let mut blocks = vec![warnings(conclusion::first_warning(comparison))];
     blocks.extend(conclusion::details(comparison).iter().map(table));
     blocks.extend(metrics(comparison));
     blocks.push(warnings(conclusion::warnings(comparison)));
     blocks.extend(conclusion::sentences(comparison).iter().map(|text| style(paragraph(text)).bold().to_string()));
+    blocks.push(Vec::from_iter(outcomes.iter().map(|it| verdict(!it.violated, &conclusion::outcome(it)))).join("\n"));
     join(blocks)
 }
 
@@ -26,7 +29,7 @@ pub(crate) fn rounds(comparison: &Comparison) -> String {
 
 pub(crate) fn plans(comparison: &Comparison, session: &Session) -> String {
     let advice = Advice::new(comparison, session);
-    let mut blocks = vec![warnings(conclusion::workload_warning(comparison))];
+    let mut blocks = vec![warnings(conclusion::first_warning(comparison))];
     blocks.extend(metrics(comparison));
     blocks.push(warnings(session.warnings.iter().cloned().chain(conclusion::warnings(comparison))));
     blocks.push(titled(&paragraph(&format!("{}.", advice.headline)), &paragraph(&advice.reason)));
@@ -44,7 +47,9 @@ fn metrics(comparison: &Comparison) -> Vec<String> {
                 Some(Judgement::Worse) => style(judgement).red(),
                 _ => style(judgement),
             };
-            format!("  {:width$} {mean:>19} {spread:5} {ratio}  {judgement}", series.label).trim_end().to_owned()
+            format!("  {:width$} {mean:>19} {spread:5} {ratio}  {judgement}", printable(&series.label))
+                .trim_end()
+                .to_owned()
         });
         titled(&conclusion::title(comparison, metric), &Vec::from_iter(lines).join("\n"))
     };
@@ -52,11 +57,13 @@ fn metrics(comparison: &Comparison) -> Vec<String> {
 }
 
 fn warnings(texts: impl IntoIterator<Item = String>) -> String {
-    Vec::from_iter(texts.into_iter().map(|text| paragraph(&warning(&text)))).join("\n")
+    let label = style("warning:").yellow().to_string();
+    let warning = |text| paragraph(&format!("warning: {text}")).replacen("warning:", &label, 1);
+    Vec::from_iter(texts.into_iter().map(warning)).join("\n")
 }
 
 fn paragraph(text: &str) -> String {
-    break_lines(text, COLUMNS).join("\n")
+    break_lines(&printable(text), COLUMNS).join("\n")
 }
 
 fn join(mut blocks: Vec<String>) -> String {

@@ -221,7 +221,7 @@ fn describe(result: &Value) -> String {
     match (result["failures"]["first"][0].as_str(), result["latency"]["p99_ms"].as_f64()) {
         (Some(failure), _) => format!("failed: {failure}"),
         (None, Some(p99)) if result["offered_records_per_s"].is_number() => format!("p99 {p99:.2} ms"),
-        (None, _) => rate(&result["records_per_s"]),
+        (None, _) => rate(result.pointer("/delivered/records_per_s").unwrap_or(&result["records_per_s"])),
     }
 }
 

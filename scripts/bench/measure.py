@@ -69,14 +69,16 @@ def cpu_costs(counts: Totals, mb_per_s: float, records_per_s: float) -> Values:
 def load_values(deployment: Deployment, report: Report, counts: Totals, seconds: range) -> Values:
     """Combines loadgen's report with the counts of these seconds. Its summary also has the last requests."""
     rows = [row for row in report["series"] if round(row["second"]) in seconds]
-    if not any(row["records_per_s"] for row in rows):
-        raise Failure("no record was acknowledged during the measurement")
-    mb_per_s = statistics.mean(row["mb_per_s"] for row in rows)
+    rates = [row["delivered_per_s" if report["delivered"] else "records_per_s"] for row in rows]
+    if not any(rates):
+        raise Failure("no record arrived during the measurement")
+    records_per_s = statistics.mean(rates)
+    mb_per_s = records_per_s * report["bytes"] / report["records"] / 1e6
     mb = mb_per_s * counts["seconds"]
     written_mb = [counts[f"written-{pid}"] / 1e6 for pid in deployment.pids()]
     loadgen_cores = report["own_cpu"]["cores"]
     other_cores = (counts["busy"] - counts["cpu"]) / counts["seconds"] - loadgen_cores
-    values = cpu_costs(counts, mb_per_s, statistics.mean(row["records_per_s"] for row in rows)) | {
+    values = cpu_costs(counts, mb_per_s, records_per_s) | {
         "ok": report["ok"],
         "overloaded": int(report["overloaded"] and report["failures"]["count"] == 1),
         "request_kib": report["bytes"] / report["requests"] / 1024,

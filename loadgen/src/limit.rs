@@ -371,6 +371,15 @@ pub(crate) fn too_short(measured: &Measurements) -> Option<String> {
     })
 }
 
+/// Returns a caveat if a closed loop on new topics has avoided a slow broker, as records with keys cannot.
+pub(crate) fn uneven_partitions(measured: &Measurements) -> Option<String> {
+    let share = percent(measured.least_partition_share.filter(|share| *share < 0.5)?);
+    Some(format!(
+        "a partition took only {share} of the mean load, so evenly spread records would reach about {share} of this \
+         rate; look for a slow broker, and confirm the rate with `loadgen sweep`"
+    ))
+}
+
 /// Returns a caveat if some shards got almost no records or no requests, so that the result is not the maximum.
 pub(crate) fn idle_shards(measured: &Measurements) -> Option<String> {
     let shards = Vec::from_iter(measured.cluster.as_ref()?.shards());
@@ -572,6 +581,13 @@ mod tests {
         assert_eq!(failure(Cause::NoResponse, true), (Cause::FullDisk, "Broker 1 is full.".into()));
         assert_eq!(failure(Cause::WrongRecords, true), (Cause::WrongRecords, "It failed.".into()));
         assert_eq!(failure(Cause::Interrupted, false).0, Cause::Interrupted);
+    }
+
+    #[test]
+    fn a_closed_loop_that_avoids_a_partition_says_so() {
+        let caveat = |share| uneven_partitions(&Measurements { least_partition_share: share, ..run(&CALM) });
+        assert_eq!([None, Some(0.7)].map(caveat), [None, None]);
+        assert!(caveat(Some(0.17)).unwrap().contains("about 17% of this rate"));
     }
 
     #[test]

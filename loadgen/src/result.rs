@@ -138,8 +138,9 @@ pub(crate) struct Measurements {
     /// The acknowledged records; for `consume`, the consumed records.
     #[serde(flatten)]
     pub(crate) throughput: Throughput,
-    /// The records that each subscription received on average, in the seconds of `throughput`. This, `consumed` and
-    /// `end_to_end` exist only if a run both produces and consumes. Results up to release 0.3.0 do not have this field.
+    /// The records that each subscription received on average, in the seconds of `throughput`, and at most as many.
+    /// This, `consumed` and `end_to_end` exist only if a run both produces and consumes. Results up to release 0.3.0 do
+    /// not have this field.
     pub(crate) delivered: Option<Throughput>,
     /// The sum over all subscriptions, which includes the time after the producers had stopped.
     pub(crate) consumed: Option<Throughput>,
@@ -165,6 +166,9 @@ pub(crate) struct Measurements {
     pub(crate) may_have_duplicates: bool,
     pub(crate) transactions: u64,
     pub(crate) catch_up: Option<CatchUp>,
+    /// The lowest end offset of a partition as a share of the mean. `None` if the run was too small to tell.
+    #[serde(skip)]
+    pub(crate) least_partition_share: Option<f64>,
     /// One row per second.
     pub(crate) series: Vec<Row>,
     /// Four rows per second. Empty for long runs, and for `produce` and `consume` without `--html`.
@@ -203,11 +207,17 @@ impl Measurements {
         self.delivered.as_ref().zip(self.end_to_end.as_ref()).is_none_or(|(rate, latency)| self.sustains(rate, latency))
     }
 
-    /// A stall at the very end lowers a rate too, but unlike saturation it leaves the median latency low.
+    /// Returns true if clearly fewer records were delivered than produced.
+    pub(crate) fn delivers_less(&self) -> bool {
+        let min_rate = self.throughput.records_per_s.map(|rate| rate * SUSTAINED_SHARE.midpoint(1.0));
+        self.headline().records_per_s < min_rate
+    }
+
+    /// A stall at the very end lowers a rate too, but unlike saturation it leaves the latency of most records low.
     fn sustains(&self, reached: &Throughput, latency: &Summary) -> bool {
-        let max_median_ms = reached.seconds * 1e3 * (1.0 - SUSTAINED_SHARE) / 2.0;
+        let max_ms = reached.seconds * 1e3 * (1.0 - SUSTAINED_SHARE);
         let has_rate = reached.records_per_s >= self.offered_records_per_s.map(|rate| rate * SUSTAINED_SHARE);
-        has_rate || latency.p50_ms.is_some_and(|ms| ms < max_median_ms)
+        has_rate || latency.p90_ms.or(latency.max_ms).is_some_and(|ms| ms < max_ms)
     }
 
     /// Returns the mean number of connections that a quota held back. With `acks=0`, only a broker's statistics tell.
@@ -717,6 +727,24 @@ mod tests {
         let mut gaps = Vec::new();
         periods.iter().for_each(|&(from_s, to_s)| Gap { from_s, to_s, cause: String::new() }.add_to(&mut gaps));
         gaps.iter().map(|gap| (gap.from_s, gap.to_s)).collect()
+    }
+
+    #[test]
+    fn a_low_median_hides_no_slow_partition_and_a_small_shortfall_blames_no_consumer() {
+        let rate = |rate| Throughput { seconds: 2.0, records_per_s: Some(rate), ..Throughput::default() };
+        let run = |produced, delivered, p90_ms| {
+            let latency = || Summary { p50_ms: Some(1.0), p90_ms: Some(p90_ms), ..Summary::default() };
+            Measurements {
+                offered_records_per_s: Some(100.0),
+                throughput: rate(produced),
+                delivered: Some(rate(delivered)),
+                latency: latency(),
+                end_to_end: Some(latency()),
+                ..Measurements::default()
+            }
+        };
+        assert_eq!([5.0, 900.0].map(|p90_ms| run(100.0, 70.0, p90_ms).keeps_up()), [true, false]);
+        assert_eq!([94.0, 70.0].map(|delivered| run(95.5, delivered, 900.0).delivers_less()), [false, true]);
     }
 
     #[test]

@@ -25,6 +25,10 @@ impl Quantity {
         matches!(self, Quantity::Latency(_) | Quantity::EndToEnd(_) | Quantity::SchedulingDelay(_))
     }
 
+    pub(crate) fn is_rate(self) -> bool {
+        matches!(self, Quantity::Rate | Quantity::Throughput)
+    }
+
     /// Returns the value in the unit of [`Quantity::describe`], if it was measured.
     pub(crate) fn of(self, measured: &Measurements) -> Option<f64> {
         match self {
@@ -111,6 +115,21 @@ impl FromStr for Threshold {
 }
 
 impl Threshold {
+    /// Evaluates the threshold for one step of a sweep, or returns `None` if it judges only the sweep's result. If the
+    /// step has too few samples for a percentile, its maximum decides, because a lower rate would have fewer still.
+    pub(crate) fn evaluate_step(&self, measured: &Measurements) -> Option<ThresholdResult> {
+        const MAX: usize = Summary::NAMES.len() - 1;
+        let quantity = match self.0.quantity {
+            quantity if quantity.is_rate() => return None,
+            quantity if quantity.of(measured).is_some() || !self.0.fails_above => quantity,
+            Quantity::Latency(_) => Quantity::Latency(MAX),
+            Quantity::EndToEnd(_) => Quantity::EndToEnd(MAX),
+            Quantity::SchedulingDelay(_) => Quantity::SchedulingDelay(MAX),
+            quantity => quantity,
+        };
+        Some(Threshold(Condition { quantity, ..self.0.clone() }).evaluate(measured))
+    }
+
     /// A value that was not measured violates the threshold, so that a gate cannot pass by accident.
     pub(crate) fn evaluate(&self, measured: &Measurements) -> ThresholdResult {
         let Condition { text, quantity, limit, .. } = &self.0;

@@ -377,9 +377,12 @@ fn open(path: &Path) -> std::io::Result<std::fs::File> {
 /// Rejects repeated keys, deep nesting and more than [`MAX_FILE_BYTES`].
 fn parse_yaml(text: impl Read) -> Result<Value> {
     let budget = serde_saphyr::budget! { max_reader_input_bytes: Some(MAX_FILE_BYTES) };
-    let options = serde_saphyr::options! { budget: budget, strict_booleans: true, with_snippet: false };
+    let options = serde_saphyr::options! { budget: budget, strict_booleans: true, leading_zero_numbers_as_strings: true, with_snippet: false };
     let parsed = serde_saphyr::from_reader_with_options(text, options);
-    parsed.map_err(|error| anyhow!("{}", error.render_with_formatter(&serde_saphyr::UserMessageFormatter)))
+    parsed.map_err(|error| match error {
+        serde_saphyr::Error::IOError { cause, .. } => anyhow!("{cause}; expected up to 1 MiB of text in UTF-8"),
+        _ => anyhow!("{}", error.render_with_formatter(&serde_saphyr::UserMessageFormatter)),
+    })
 }
 
 /// Replaces the value of a known key. Checks the value by itself, so that an error can name the key.

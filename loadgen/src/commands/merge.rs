@@ -35,7 +35,7 @@ pub(crate) fn run(args: &MergeArgs) -> Result<Status> {
             ensure!(first.rate_is() == run.rate_is(), "{name} counts {}, unlike the first file", run.rate_is());
         }
         ensure!(
-            args.reports.hlog.is_none() || !run.measured.intervals.is_empty(),
+            args.reports.hlog.is_none() || !run.measured.intervals.is_empty() || run.measured.has_failed(),
             "{name} has no intervals for --hlog; save it with --start-at or --hlog"
         );
         runs.push(*run);

@@ -154,6 +154,7 @@ fn check_paths(args: &ReportArgs) -> Result<()> {
 
 /// Executes a plan and evaluates the thresholds.
 fn measure(plan: Plan, mut setup: Setup, args: &ReportArgs) -> Result<RunResult> {
+    ensure!(args.hgrm_e2e.is_none() || !plan.consumers.is_empty(), "--hgrm-e2e needs a run with consumers");
     if let Some(ProducerJob { topic, settings, .. }) = plan.producers.first() {
         let topic = topic.clone();
         let found = with_client(&plan.cluster, async move |client| {
@@ -169,14 +170,19 @@ fn measure(plan: Plan, mut setup: Setup, args: &ReportArgs) -> Result<RunResult>
     let has_producers = !plan.producers.is_empty();
     let measured = load::execute(plan, progress)?;
     let seeks_maximum = has_producers && measured.offered_records_per_s.is_none();
-    let caveats =
-        limit::too_short(&measured).into_iter().chain(limit::idle_shards(&measured).filter(|_| seeks_maximum));
+    let mut caveats = Vec::from_iter(limit::too_short(&measured));
+    if seeks_maximum {
+        caveats.extend(limit::idle_shards(&measured));
+    }
+    if seeks_maximum && setup.command == "run" {
+        caveats.extend(limit::uneven_partitions(&measured));
+    }
     let mut run = RunResult {
         format_version: FORMAT_VERSION,
         version: env!("CARGO_PKG_VERSION").into(),
         command_line: std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect(),
         ids: vec![format!("{:016x}", RandomState::new().hash_one(0))],
-        caveats: caveats.collect(),
+        caveats,
         limit: limit::of_run(&measured, &setup),
         setup,
         machine,

@@ -1,6 +1,6 @@
 //! `loadgen run`: executes a workload on topics of its own.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -335,7 +335,11 @@ fn add_clients(plan: &mut Plan, workload: &Workload, topic: &Arc<Topic>) {
     }
     let window = workload.max_lag().map(|max_lag| {
         let batches = workload.producers_per_topic * producer.max_in_flight;
-        let min_records = (batches * producer.format.max_records) as u64;
+        // A fetch returns early only once it has its minimum, which each consumer asks of each leader.
+        let leaders = BTreeSet::from_iter(topic.leaders.values().flatten());
+        let fetches = all.len().min(members * leaders.len());
+        let awaited = 2 * fetches * (settings.min_bytes as usize / workload.message_size);
+        let min_records = (batches * producer.format.max_records + awaited) as u64;
         Arc::new(Window::new(plan.subscriptions[first_subscription..].to_vec(), max_lag, min_records))
     });
     for index in 0..workload.producers_per_topic {

@@ -36,6 +36,8 @@ pub(super) fn join(runner: &Runner<'_>, args: &SweepArgs, workload: &Workload) -
     let mut terms = runner.describe(workload).settings;
     let conditions = args.run.reports.fail_if.iter().map(|threshold| threshold.0.text.as_str());
     terms.insert("--fail-if".into(), conditions.collect());
+    terms.remove("producerRate");
+    terms.insert("--rate".into(), (workload.producer_rate * runner.processes() as f64).into());
     terms.insert("--factor".into(), args.factor.into());
     terms.insert("--max-rate".into(), args.max_rate.into());
     terms.insert("--precise".into(), args.precise.into());
@@ -63,7 +65,7 @@ pub(super) fn begin_step(runner: &Runner<'_>) -> Result<()> {
 }
 
 /// Returns the result of the whole step, of which `own` is this process's part.
-pub(super) fn merge_step(runner: &Runner<'_>, args: &SweepArgs, own: &RunResult, rate: f64) -> Result<RunResult> {
+pub(super) fn merge_step(runner: &Runner<'_>, own: &RunResult, rate: f64) -> Result<RunResult> {
     let mut parts: Vec<RunResult> = Vec::new();
     for value in exchange(runner, serde_json::to_value(own)?)? {
         let mut part: RunResult = serde_json::from_value(value).context("another process has another release")?;
@@ -74,7 +76,6 @@ pub(super) fn merge_step(runner: &Runner<'_>, args: &SweepArgs, own: &RunResult,
     }
     let mut merged = merge(parts)?;
     merged.measured.offered_records_per_s = Some(rate);
-    merged.check(&args.run.reports.fail_if);
     Ok(merged)
 }
 

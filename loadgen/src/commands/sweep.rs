@@ -12,7 +12,7 @@ use crate::limit;
 use crate::load::Interrupted;
 use crate::load::team::Departure;
 use crate::report::{self, html, terminal};
-use crate::result::{FORMAT_VERSION, Saved, Setup, Step, SweepResult};
+use crate::result::{FORMAT_VERSION, Resource, Saved, Setup, Step, SweepResult};
 use crate::space::{Verdict, Volume};
 use crate::workload::Workload;
 
@@ -117,21 +117,30 @@ fn measure(args: &SweepArgs, runner: &Runner<'_>, workload: &Workload, rate: f64
         Err(error) => error.downcast().map_or_else(|error| End::Failed(format!("{error:#}")), End::Departed),
     };
     steps.sort_by(|a, b| a.offered().total_cmp(&b.offered()));
+    let best = steps.iter().rfind(|step| step.sustained);
+    let of_rate = args.run.reports.fail_if.iter().filter(|threshold| threshold.0.quantity.is_rate());
+    let missed = of_rate.filter_map(|threshold| Some(threshold.evaluate(&best?.run.measured))).find(|it| it.violated);
     let status = match end {
         End::Failed(_) | End::Departed(Departure { is_failure: true, .. }) => Status::Failed,
         End::Interrupted => Status::Interrupted,
+        _ if missed.is_some() => Status::ThresholdViolated,
         _ if search.sustained.is_some() => Status::Passed,
         _ if steps.first().is_some_and(|step| step.run.violated().is_some()) => Status::ThresholdViolated,
         _ => Status::Failed,
     };
     let is_failure = matches!(end, End::Failed(_) | End::Interrupted) || steps.is_empty();
-    let conclusion = conclude(end, &steps);
+    let mut conclusion = conclude(end, &steps);
+    if let Some(missed) = &missed {
+        conclusion += &format!(" The sustained rate meets --fail-if '{}' with {}.", missed.condition, missed.actual);
+    }
     split_sweep::leave(runner, Departure { reason: conclusion.clone(), is_failure });
     ensure!(!steps.is_empty(), "the first step exceeds the volume limit; lower --rate or raise --max-bytes");
-    let ok = search.sustained.is_some() && status != Status::Failed;
+    let ok = search.sustained.is_some() && status != Status::Failed && missed.is_none();
     let saturated = steps.iter().find(|step| step.is_saturated());
     let failed = steps.iter().find(|step| step.run.measured.has_failed());
-    let decisive = &failed.or(saturated).unwrap_or(&steps[steps.len() - 1]).run;
+    // Just above the limit, a short step may show no saturated resource.
+    let explained = steps.iter().find(|step| step.is_saturated() && step.run.limit.resource != Resource::Unknown);
+    let decisive = &failed.or(explained).or(saturated).unwrap_or(&steps[steps.len() - 1]).run;
     let unsaturated =
         saturated.is_none().then(|| "the sweep ended before saturation, so its rate is no maximum".to_owned());
     let caveats = unsaturated.into_iter().chain(limit::idle_shards(&decisive.measured)).collect();
@@ -224,10 +233,12 @@ fn run_steps(
             if run.measured.has_failed() {
                 return Err(Error::msg(run.measured.failures.first.join("; ")));
             }
-            run = split_sweep::merge_step(runner, args, &run, rate)?;
+            run = split_sweep::merge_step(runner, &run, rate)?;
         }
         // A step is short by design, and the sweep has its own caveats.
         run.caveats.clear();
+        run.thresholds = args.run.reports.fail_if.iter().filter_map(|it| it.evaluate_step(&run.measured)).collect();
+        run.check(&[]);
         let measured = &run.measured;
         let reached = measured.headline().records_per_s;
         let sustained = run.ok && !measured.interrupted && measured.keeps_up();

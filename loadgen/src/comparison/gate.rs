@@ -13,6 +13,10 @@ use crate::thresholds::{Condition, Quantity, Threshold};
 
 /// The risk that any relative condition of a comparison is met by chance.
 const RISK: f64 = 0.05;
+/// With fewer rounds, the interval is too wide to confirm any change.
+const MIN_ROUNDS: usize = 3;
+/// A change by this factor does not pass as noise, even if the rounds are too few to confirm it.
+const MAX_UNCONFIRMED_FACTOR: f64 = 2.0;
 
 /// A limit for every round, such as `p99>10ms`, or for the ratio to the baseline, such as `p99>+10%`.
 #[derive(Debug, Clone)]
@@ -98,7 +102,7 @@ fn value(quantity: Quantity, round: &Saved) -> Option<f64> {
     if matches!(quantity, Quantity::Rate) { round.rate() } else { quantity.of(&round.run().measured) }
 }
 
-/// Returns the change from the baseline, and true if all of its confidence interval meets `condition`.
+/// Returns the change from the baseline, and true if it meets `condition` and is confirmed or large.
 fn change(condition: &Condition, comparison: &Comparison, index: usize, risk: f64) -> Result<(String, bool), String> {
     let all = &comparison.series;
     let quantity = condition.quantity;
@@ -111,7 +115,11 @@ fn change(condition: &Condition, comparison: &Comparison, index: usize, risk: f6
     if comparison.measure_difference(index).is_some() {
         return Err("the results measured different things".into());
     }
-    let is_rate = matches!(quantity, Quantity::Rate | Quantity::Throughput);
+    let differences = Vec::from_iter(all[index].rounds[0].workload_differences(&all[0].rounds[0]));
+    if !differences.is_empty() {
+        return Err(format!("the workloads differ in {}", differences.join(", ")));
+    }
+    let is_rate = quantity.is_rate();
     if quantity.is_latency() && comparison.common_rate.is_none() {
         return Err("latency needs one offered rate with which all rounds kept up".into());
     }
@@ -129,10 +137,15 @@ fn change(condition: &Condition, comparison: &Comparison, index: usize, risk: f6
     let resolution = of_rate.map_or(MIN_RESOLUTION, |metric| metric.resolution);
     let design = Design { is_paired: all[index].alternates_with(&all[0]), risk, resolution };
     let ratio = Ratio::new(&samples[index].values, &samples[0].values, design);
-    let [low, high] = ratio.interval.ok_or("with a single run, the noise is unknown; save both with rounds")?;
-    let is_met = condition.is_met_by(low) && condition.is_met_by(high);
+    let rounds = all[0].rounds.len().min(all[index].rounds.len());
+    let (Some([low, high]), MIN_ROUNDS..) = (ratio.interval, rounds) else {
+        return Err(format!("too few rounds; save each result with at least {MIN_ROUNDS}"));
+    };
+    let is_confirmed = condition.is_met_by(low) && condition.is_met_by(high);
+    let is_suspected = !is_confirmed && condition.is_met_by(ratio.estimate);
+    let is_met = is_confirmed || is_suspected && ratio.estimate.ln().abs() >= MAX_UNCONFIRMED_FACTOR.ln();
     let [estimate, low, high] = [ratio.estimate, low, high].map(|it| format!("{:+.0}%", (it - 1.0) * 100.0));
-    let doubt = if !is_met && condition.is_met_by(ratio.estimate) { "; more rounds could confirm it" } else { "" };
+    let doubt = if is_suspected { "; more rounds could confirm it" } else { "" };
     Ok((format!("{estimate} ({low} to {high}){doubt}"), is_met))
 }
 

@@ -1,8 +1,8 @@
 //! Decides which differences between results are more than noise.
 //!
 //! Invariants: latency is compared only at an offered rate with which every round kept up. A result with a failed round
-//! gets no ratio. All intervals of a comparison share one risk of a false claim (Bonferroni's method), so more metrics
-//! or more results do not cause more false claims.
+//! gets no ratio, nor does one that measured something else. All intervals of a comparison share one risk of a false
+//! claim (Bonferroni's method), so more metrics or more results do not cause more false claims.
 
 pub(crate) mod gate;
 pub(crate) mod series;
@@ -153,7 +153,13 @@ impl Comparison {
         let mut metrics = choose_metrics(&series, &valid, common_rate);
         metrics.retain(|metric| metric.samples.iter().any(|sample| !sample.values.is_empty()));
         add_ratios(&mut metrics, pairs, &|index| series[index].alternates_with(&series[0]));
-        Ok(Comparison { series, common_rate, metrics })
+        let mut comparison = Comparison { series, common_rate, metrics };
+        for index in 1..comparison.series.len() {
+            if comparison.measure_difference(index).is_some() {
+                comparison.metrics.iter_mut().for_each(|metric| metric.samples[index].ratio = None);
+            }
+        }
+        Ok(comparison)
     }
 
     pub(crate) fn has_sweeps(&self) -> bool {

@@ -84,9 +84,9 @@ impl<'a> Regulator<'a> {
         was_full
     }
 
-    /// Returns for how long the producers have waited for a subscription that receives nothing, beyond the allowed lag.
-    pub(super) fn stalled_for(&self, now: Instant) -> Duration {
-        now.since(self.moved_at).saturating_sub(self.window.max_lag)
+    /// Returns since when the producers wait for a subscription that receives nothing, if that exceeds the allowed lag.
+    pub(super) fn stalled_since(&self, now: Instant) -> Option<Instant> {
+        Some(self.moved_at).filter(|since| now.since(*since) > self.window.max_lag)
     }
 }
 

@@ -15,6 +15,7 @@ use units::{percent, whole};
 use super::backpressure::Regulator;
 use super::observer::Observer;
 use super::overload::Backlog;
+use super::producer::MIN_STALL;
 use super::sampler::Sampler;
 use super::shared::Shared;
 use super::{Plan, THREAD_NAME, lock};
@@ -162,11 +163,17 @@ impl Monitor<'_> {
             return plan.windows.iter().for_each(|window| window.open());
         }
         let held = self.regulators.iter_mut().fold(false, |held, regulator| regulator.update(now) | held);
-        if self.sampler.is_measuring() {
+        let since = self.regulators.iter().filter_map(|regulator| regulator.stalled_since(now)).min();
+        // No Produce request is in flight, so only the consumers show that a broker hangs.
+        let unexplained_since = since.map(|since| since.max(self.shared.throttled_until()));
+        let gap_since = unexplained_since.filter(|since| now.since(*since) >= MIN_STALL);
+        if let Some(since) = gap_since {
+            self.shared.add_gap(since, now, "waiting for consumers that received nothing");
+        } else if self.sampler.is_measuring() {
             self.polls += 1;
             self.held_polls += u64::from(held);
         }
-        if self.regulators.iter().any(|regulator| regulator.stalled_for(now) > plan.cluster.timeout) {
+        if since.is_some_and(|since| now.since(since) > plan.cluster.timeout) {
             let seconds = plan.cluster.timeout.as_secs_f64();
             let message = format!("a subscription received none of its acknowledged records for {seconds} s");
             self.shared.abort(Cause::NoResponse.with(message));
@@ -251,9 +258,11 @@ impl Monitor<'_> {
                 return;
             }
             if self.io.now().since(began.max(consumed.last)) > shared.plan.cluster.timeout {
-                return shared.fail(Cause::WrongRecords.with(format!(
-                    "acknowledged records are missing: the consumers received {consumed_records} of {expected}"
-                )));
+                let received = format!("the consumers received {consumed_records} of {expected}");
+                return shared.fail(match shared.plan.producers[0].settings.acks {
+                    0 => Cause::Other.with(format!("records are missing, which acks=0 allows: {received}")),
+                    _ => Cause::WrongRecords.with(format!("acknowledged records are missing: {received}")),
+                });
             }
         }
     }
@@ -314,16 +323,29 @@ impl Monitor<'_> {
             may_have_duplicates: shared.retried_batches.load(Relaxed) > 0 && !plan.producers[0].settings.idempotent,
             transactions: shared.transactions.load(Relaxed),
             catch_up: self.catch_up,
+            least_partition_share: least_partition_share(shared),
             ..result
         };
         result.consumers_behind = match overload {
             Some(overload) => matches!(overload, Overload::Consumers { .. }),
-            None if offered.is_some() => result.producers_keep_up() && !result.consumers_keep_up(),
+            None if offered.is_some() => {
+                result.producers_keep_up() && !result.consumers_keep_up() && result.delivers_less()
+            }
             None if result.is_unbounded() => consumers_fall_behind,
-            None => held >= HELD_SHARE,
+            // With acks=0, the backlog includes the records that the broker has yet to store.
+            None => held >= HELD_SHARE && plan.producers[0].settings.acks != 0,
         };
         result
     }
+}
+
+/// Returns [`Measurements::least_partition_share`].
+fn least_partition_share(shared: &Shared) -> Option<f64> {
+    const MIN_MEAN_BATCHES: f64 = 20.0;
+    let ends = Vec::from_iter(lock(&shared.acknowledged).values().flat_map(|ends| ends.values().copied()));
+    let mean = per(ends.iter().sum::<i64>() as f64, ends.len() as f64)?;
+    let batch_records = shared.plan.producers.first()?.settings.format.max_records;
+    if mean < MIN_MEAN_BATCHES * batch_records as f64 { None } else { Some(*ends.iter().min()? as f64 / mean) }
 }
 
 /// Waits until the clients of the other processes of a sweep are ready too.

@@ -247,13 +247,19 @@ impl<'a> Sampler<'a> {
         let end = to.produced.last.max(self.start + Duration::from_secs_f64(min_end_s));
         let consumed = self.consumed_at(end);
         let delivered = has_both.then(|| {
-            let each = |all: Totals| Totals {
-                records: all.records.max(from.consumed.records) / plan.fan_out(),
-                bytes: all.bytes.max(from.consumed.bytes) / plan.fan_out(),
-                requests: all.requests.max(from.consumed.requests) / plan.fan_out(),
+            // A backlog from the warm-up must not raise the rate above the produced one.
+            let each = |count: fn(Totals) -> u64| count(consumed).saturating_sub(count(from.consumed)) / plan.fan_out();
+            let totals = Totals {
+                records: each(|it| it.records).min(throughput.records),
+                bytes: each(|it| it.bytes).min(throughput.bytes),
+                requests: each(|it| it.requests),
                 last: from.at,
             };
-            throughput_between(from.at, throughput.seconds, each(from.consumed), each(consumed))
+            let records_with_warmup = consumed.records / plan.fan_out();
+            Throughput {
+                records_with_warmup,
+                ..throughput_between(from.at, throughput.seconds, Totals::default(), totals)
+            }
         });
         // The CPU time includes the consumers' work after the end, so it is the cost of all the produced records.
         let cpu = |before: Option<f64>, after: Option<f64>| {

@@ -126,7 +126,9 @@ pub(super) struct Shared {
     pub(crate) exit: Flag,
     pub(crate) retried_batches: AtomicU64,
     pub(crate) transactions: AtomicU64,
+    /// The sum of all throttle times, and the end of the latest one.
     throttled_ns: AtomicU64,
+    throttled_until_ns: AtomicU64,
     /// The latest time at which a client waited for a new leader.
     pub(crate) last_failover_ns: AtomicU64,
     /// The offset after the last acknowledged record, by topic and partition. Complete once the producers are done.
@@ -155,6 +157,7 @@ impl Shared {
             retried_batches: 0.into(),
             transactions: 0.into(),
             throttled_ns: 0.into(),
+            throttled_until_ns: 0.into(),
             last_failover_ns: 0.into(),
             acknowledged: Mutex::default(),
             gaps: Mutex::default(),
@@ -249,7 +252,12 @@ impl Shared {
         }
         let end = until.max(now + Duration::from_millis(throttle_ms as u64).min(self.plan.cluster.timeout));
         self.throttled_ns.fetch_add(end.since(until.max(now)).as_nanos() as u64, Relaxed);
+        self.throttled_until_ns.fetch_max(end.0, Relaxed);
         end
+    }
+
+    pub(crate) fn throttled_until(&self) -> Instant {
+        Instant(self.throttled_until_ns.load(Relaxed))
     }
 
     pub(crate) fn throttled_s(&self) -> f64 {

@@ -110,10 +110,14 @@ impl Team {
         while values.len() < self.size {
             ensure!(
                 client.io.now() < deadline,
-                "only {} of {} processes reported within {} s; all need the same --start-at, --prefix and cluster",
+                "only {} of {} processes reported within {} s; {}",
                 values.len(),
                 self.size,
-                timeout.as_secs()
+                timeout.as_secs(),
+                match position.turn {
+                    0 => "all need the same --start-at, --prefix and cluster".to_owned(),
+                    _ => format!("if one was killed, delete the topic {} and that process's topics", self.topic),
+                }
             );
             for (offset, Message { sender, body }) in self.read(client, &mut connection, &position).await? {
                 if values.len() == self.size {

@@ -156,7 +156,7 @@ pub(crate) fn run(run: &RunResult, lead: String) -> Result<String> {
                 series(rows, |row| Some(row.records_per_s)),
             )
             .line_of(Subject::Consumers, "delivered", series(rows, |row| row.delivered_per_s)),
-        over_time("CPU", "Busy cores. Brokers appear here only if they run on the same machine.", CORES)
+        over_time("CPU", "Busy cores. Of brokers on other machines, only Corelog reports them.", CORES)
             .line_of(Subject::Brokers, "brokers", series(&measured.series, |row| row.broker_cores))
             .line_of(Subject::Loadgen, "loadgen", series(&measured.series, |row| row.own_cores)),
     ];

@@ -254,6 +254,16 @@ fn a_gate_fails_on_a_confirmed_change_and_on_a_missing_value() {
     }
     gate("p99>2.5ms", &base, &at_p99(1, 2.48), 3);
     gate("p99>2.5ms", &at_p99(1, 3.0), &base, 0);
+    let mut few = base.clone();
+    few["rounds"].as_array_mut().unwrap().truncate(2);
+    let mut other_load = base.clone();
+    other_load["rounds"][0]["settings"]["messageSize"] = json!(7);
+    let mut erratic = at_p99(1, 2.0);
+    erratic["rounds"][1] = at_p99(1, 200.0)["rounds"][1].clone();
+    for (other, reason) in [(few, "too few rounds"), (other_load, "differ in messageSize"), (erratic, "more rounds")] {
+        let failed = gate("p99>+10%", &base, &other, 3);
+        assert!(failed["thresholds"][0]["actual"].as_str().unwrap().contains(reason), "{}", failed["thresholds"]);
+    }
     let fast = results.rounds(0, 100.0);
     gate("rate<-10%", &fast, &results.rounds(5, 70.0), 3);
     gate("rate<-10%", &fast, &results.rounds(5, 130.0), 0);
@@ -270,6 +280,7 @@ fn a_rate_of_0_3_0_is_not_taken_for_a_delivered_one() {
     old["rounds"].as_array_mut().unwrap().iter_mut().for_each(|round| round["delivered"] = Value::Null);
     let text = results.compare(&old, &new);
     assert!(text.starts_with("warning: the results measured different things: the rate of a counts ack"), "{text}");
+    assert!(text.ends_with("b cannot be compared with a."), "{text}");
     results.lab.run("compare a.json b.json --fail-if rate<-10%", 3);
 }
 

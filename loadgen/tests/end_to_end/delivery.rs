@@ -45,10 +45,26 @@ fn an_unbounded_or_requested_backlog_gives_both_rates_and_the_lag() {
 }
 
 #[test]
+fn a_backlog_from_the_warm_up_does_not_raise_the_throughput() {
+    let run = RUN.replace("--warmup 0", "--warmup 1s");
+    let result = Lab::new(State::default()).run(&format!("{run} -r 100 -d 1s -s consumerBacklogSizeGB=0.000005"), 0);
+    assert!(number(&result, "/consumed/records") == 200.0);
+    assert!(number(&result, "/delivered/records") <= number(&result, "/records"), "{}", result["delivered"]);
+}
+
+#[test]
+fn the_allowed_backlog_holds_the_minimum_of_a_fetch() {
+    let lab = Lab::new(State { fetch_delay: Duration::from_secs(600), ..State::default() });
+    let result = lab.run(&format!("{RUN} {CLOSED_LOOP} -d 1h --timeout 3s --max-bytes 40MB -s fetchMinBytes=1MB"), 1);
+    assert!(number(&result, "/bytes") >= 1e6, "{}", result["bytes"]);
+}
+
+#[test]
 fn consumers_that_get_nothing_fail_a_closed_loop() {
     let lab = Lab::new(State { fetch_delay: Duration::from_secs(600), ..State::default() });
     let result = lab.run(&format!("{RUN} {CLOSED_LOOP} -d 1h --timeout 2s --max-bytes 4MB"), 1);
     super::assert_failure(&result, "received none of its acknowledged records");
+    assert!(number(&result, "/gaps/0/to_s") - number(&result, "/gaps/0/from_s") > 1.9, "{}", result["gaps"]);
 }
 
 #[test]

@@ -28,6 +28,16 @@ fn a_missed_goal_is_the_verdict_and_a_line_in_the_chart() {
     assert!(lab.read("log").contains("the lowest step of a sweep, at 1.00 records/s"));
 }
 
+#[test]
+fn neither_a_rate_condition_nor_too_few_samples_send_a_sweep_downwards() {
+    let lab = Lab::new(State::default());
+    for (min_rate, status) in [(120, 0), (500, 3)] {
+        let conditions = format!("--fail-if rate<{min_rate} --fail-if p99.99>1h");
+        let sweep = lab.run(&format!("{SWEEP} -r 100 --max-rate 200 -d 2s {conditions}"), status);
+        assert!(sweep["steps"][1]["run"]["offered_records_per_s"] == 200.0 && sweep["ok"] == (status == 0), "{sweep}");
+    }
+}
+
 /// Starts a process with each of the `options`, which saves its result under its number.
 fn start_together<const N: usize>(lab: &Lab, options: [&str; N]) -> [Child; N] {
     let start = linux::wall_clock_ms() / 1000 + 4;

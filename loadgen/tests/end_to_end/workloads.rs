@@ -16,11 +16,13 @@ fn a_file_that_would_run_another_load_is_refused() {
         ("duration: 1s\ntestDurationMinutes: 1".to_owned(), "found duration and testDurationMinutes"),
         ("existingTopicList: [orders]".to_owned(), "existingTopicList is not supported"),
         (format!("name: {}", "[".repeat(200_000)), "workload file"),
-        (format!("name: {}", "x".repeat(2 << 20)), "workload file"),
+        (format!("name: {}", "x".repeat(2 << 20)), "up to 1 MiB"),
     ] {
         lab.write("file", &text);
         lab.assert_rejected("run file", message);
     }
+    std::fs::write(lab.dir.join("file"), b"# caf\xe9\ntopics: 1\n").unwrap();
+    lab.assert_rejected("run file", "UTF-8");
 }
 
 #[test]

@@ -35,7 +35,7 @@ const MAX_REQUEST_BYTES: usize = 1 << 20;
 /// The `timeout_ms` field of each Produce request.
 const REQUEST_TIMEOUT_MS: i32 = 30_000;
 /// The shortest wait that is reported as a gap: without an error, and after an error.
-pub(super) const MIN_STALL: Duration = Duration::from_millis(500);
+pub(in crate::load) const MIN_STALL: Duration = Duration::from_millis(500);
 const MIN_OUTAGE: Duration = Duration::from_millis(20);
 
 struct InFlight {

@@ -32,7 +32,8 @@ use super::shared::Shared;
 use super::{CHECK_INTERVAL, lock};
 use crate::failure::{Cause, Failure};
 use crate::result::Metric;
-use link::{Link, MIN_STALL};
+use link::Link;
+pub(super) use link::MIN_STALL;
 use queues::Queues;
 
 /// The limit on unsent arrivals of all producers. Later arrivals wait in the schedule and keep their due times.

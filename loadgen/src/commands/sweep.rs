@@ -129,6 +129,7 @@ fn measure(args: &SweepArgs, runner: &Runner<'_>, workload: &Workload, rate: f64
         _ => Status::Failed,
     };
     let is_failure = matches!(end, End::Failed(_) | End::Interrupted) || steps.is_empty();
+    let was_cut_short = matches!(end, End::Interrupted | End::Departed(_));
     let mut conclusion = conclude(end, &steps);
     if let Some(missed) = &missed {
         conclusion += &format!(" The sustained rate meets --fail-if '{}' with {}.", missed.condition, missed.actual);
@@ -144,7 +145,10 @@ fn measure(args: &SweepArgs, runner: &Runner<'_>, workload: &Workload, rate: f64
     let unsaturated =
         saturated.is_none().then(|| "the sweep ended before saturation, so its rate is no maximum".to_owned());
     let caveats = unsaturated.into_iter().chain(limit::idle_shards(&decisive.measured)).collect();
-    let limit = limit::of_sweep(decisive);
+    let mut limit = limit::of_sweep(decisive);
+    if was_cut_short && limit.resource == Resource::OfferedRate {
+        limit.next = "Run the sweep again, and let it reach its end.".into();
+    }
     let sweep = SweepResult { format_version: FORMAT_VERSION, ok, conclusion, caveats, limit, steps };
     Ok((sweep, status))
 }

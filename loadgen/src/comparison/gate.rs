@@ -91,6 +91,9 @@ fn worst_round(condition: &Condition, comparison: &Comparison, index: usize) -> 
     if let Some(failure) = rounds.iter().find_map(Saved::failure) {
         return Err(format!("a round failed: {failure}"));
     }
+    if !condition.quantity.is_rate() && rounds.iter().any(|round| !round.run().measured.keeps_up()) {
+        return Err("a round did not keep up with its offered rate".into());
+    }
     let values: Option<Vec<f64>> = rounds.iter().map(|round| value(condition.quantity, round)).collect();
     let worst = values.and_then(|it| it.into_iter().reduce(if condition.fails_above { f64::max } else { f64::min }));
     let worst = worst.ok_or("not measured")?;

@@ -254,6 +254,9 @@ fn a_gate_fails_on_a_confirmed_change_and_on_a_missing_value() {
     }
     gate("p99>2.5ms", &base, &at_p99(1, 2.48), 3);
     gate("p99>2.5ms", &at_p99(1, 3.0), &base, 0);
+    let mut overloaded = base.clone();
+    overloaded["rounds"][2]["overloaded"] = json!(true);
+    gate("p99>2.5ms", &base, &overloaded, 3);
     let mut few = base.clone();
     few["rounds"].as_array_mut().unwrap().truncate(2);
     let mut other_load = base.clone();

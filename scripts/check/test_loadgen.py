@@ -28,6 +28,9 @@ pytestmark = pytest.mark.measuring
 NO_REBALANCE_DELAY = "group.initial.rebalance.delay.ms=0"
 PROMPT_RETENTION = ["log.retention.check.interval.ms=1000", "log.segment.delete.delay.ms=0",
                     "log.initial.task.delay.ms=0"]
+# Without the jitter, thousands of partitions would roll in the same second, and a run could end during that pause.
+RETENTION = {"throughput": [f"segment.bytes={1 << 27}", f"retention.bytes={1 << 28}"],
+             "many-partitions": ["segment.ms=30000", "segment.jitter.ms=25000", f"retention.bytes={1 << 20}"]}
 BRIEF = "--rate 1000 --duration 1s"
 ONE_CORE = f"--cores {min(os.sched_getaffinity(0))} --memory 512MiB --set {NO_REBALANCE_DELAY}"
 # The first of the 30 ports that scripts/cluster.sh needs.
@@ -346,13 +349,13 @@ def test_quota(address, side):
 
 
 @pytest.mark.manual
-@pytest.mark.parametrize(("workload", "segment_bytes"), [("throughput", 1 << 27), ("many-partitions", 1 << 21)])
-def test_sustainable(address, workload, segment_bytes):
+@pytest.mark.parametrize("workload", RETENTION)
+def test_sustainable(address, workload):
     """For a minute with retention, an open loop keeps up at 85 % of a closed loop's rate, and not at 125 %."""
 
     def run(name, rate):
         words = (f"run {workload} --rate {rate:.0f} --duration 1m --warmup 10s --max-bytes 0 --ignore-free-space -q "
-                 f"--topic-config segment.bytes={segment_bytes} --topic-config retention.bytes={2 * segment_bytes}")
+                 + " ".join(f"--topic-config {it}" for it in RETENTION[workload]))
         subprocess.run(loadgen_command(name, words, address), capture_output=True, timeout=3 * TIMEOUT_S)
         result = json.loads(Path(f"{name}.json").read_text())
         print(f"  {name}: {result['delivered']['mb_per_s']:.0f} MB/s, a lag of {result['consumer_lag_s']:.2f} s, "

@@ -362,6 +362,8 @@ def test_sustainable(address, workload):
               f"limited by {result['limit']['resource']}", *result["failures"]["first"][:1])
         return result
 
+    # A JVM compiles during its first run, and is slower then.
+    run("warm-up", 0)
     closed = run("closed", 0)
     assert closed["ok"] and closed["consumer_lag_s"] < 1
     limits = [run(f"at-{share}", share * closed["delivered"]["records_per_s"])["limit"] for share in (0.85, 1.25)]

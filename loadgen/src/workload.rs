@@ -369,7 +369,7 @@ impl Workload {
     }
 }
 
-#[expect(clippy::disallowed_methods, clippy::disallowed_types, reason = "read before the run")]
+#[expect(clippy::disallowed_methods, reason = "read before the run")]
 fn open(path: &Path) -> std::io::Result<std::fs::File> {
     std::fs::File::open(path)
 }

@@ -260,7 +260,9 @@ fn a_gate_fails_on_a_confirmed_change_and_on_a_missing_value() {
     let mut few = base.clone();
     few["rounds"].as_array_mut().unwrap().truncate(2);
     let mut other_load = base.clone();
-    other_load["rounds"][0]["settings"]["messageSize"] = json!(7);
+    for round in other_load["rounds"].as_array_mut().unwrap() {
+        round["settings"]["messageSize"] = json!(7);
+    }
     let mut erratic = at_p99(1, 2.0);
     erratic["rounds"][1] = at_p99(1, 200.0)["rounds"][1].clone();
     for (other, reason) in [(few, "too few rounds"), (other_load, "differ in messageSize"), (erratic, "more rounds")] {

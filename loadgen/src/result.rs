@@ -13,7 +13,6 @@ use serde_json::{Map, Value};
 use crate::failure::{Cause, Failure};
 use crate::histogram::{Latencies, Summary};
 use crate::host::Machine;
-use crate::thresholds::Threshold;
 
 /// Increases when a field is removed or changes its meaning, but not when one is added.
 pub(crate) const FORMAT_VERSION: u64 = 2;
@@ -618,12 +617,6 @@ pub(crate) struct ThresholdResult {
 }
 
 impl RunResult {
-    /// Evaluates further `--fail-if` conditions.
-    pub(crate) fn check(&mut self, thresholds: &[Threshold]) {
-        self.thresholds.extend(thresholds.iter().map(|threshold| threshold.evaluate(&self.measured)));
-        self.ok = self.measured.failures.count == 0 && self.violated().is_none();
-    }
-
     /// Returns the first `--fail-if` condition that was met.
     pub(crate) fn violated(&self) -> Option<&ThresholdResult> {
         self.thresholds.iter().find(|threshold| threshold.violated)

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use units::significant;
 
 use crate::histogram::Summary;
-use crate::result::{Measurements, ThresholdResult};
+use crate::result::{Measurements, RunResult, ThresholdResult};
 use crate::values::{parse_duration, parse_rate, parse_size};
 
 /// The subject of a condition. A latency holds an index into [`Summary::NAMES`].
@@ -142,6 +142,14 @@ impl Threshold {
             limit_ms,
             actual_ms,
         }
+    }
+}
+
+impl RunResult {
+    /// Evaluates further `--fail-if` conditions.
+    pub(crate) fn check(&mut self, thresholds: &[Threshold]) {
+        self.thresholds.extend(thresholds.iter().map(|threshold| threshold.evaluate(&self.measured)));
+        self.ok = self.measured.failures.count == 0 && self.violated().is_none();
     }
 }
 

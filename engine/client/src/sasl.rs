@@ -1,24 +1,15 @@
-//! Logs in on a connection with SASL PLAIN (RFC 4616), SCRAM or OAUTHBEARER (RFC 7628).
+//! The credentials and steps of a login with SASL PLAIN (RFC 4616), SCRAM or OAUTHBEARER (RFC 7628).
 //!
 //! A [`Step`] has the client's messages and checks, and does no I/O. The blocking admin client and the HTTP gateway
 //! therefore take the same steps as this crate's connections.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use anyhow::{Context, Error, Result, ensure};
-use engine_runtime::io::Io;
+use anyhow::{Context, Result, ensure};
 use engine_runtime::scram::ScramMechanism;
-use wire::protocol::ApiKey;
-use wire::protocol::messages::sasl_authenticate::SaslAuthenticateRequest;
 use wire::protocol::messages::sasl_handshake::SaslHandshakeRequest;
 
-use super::connection::{Connection, decode};
-use super::error::check_with_message;
 use super::scram::Login;
-
-/// A longer session counts as unlimited.
-const MAX_SESSION: Duration = Duration::from_secs(365 * 86_400);
 
 /// A supported SASL mechanism.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,6 +127,11 @@ impl Step {
         }
         Ok(None)
     }
+
+    /// Returns true if [`Step::advance`] hashes the password, which takes milliseconds.
+    pub(crate) fn is_slow(&self) -> bool {
+        matches!(self.expected, Reply::ScramChallenge { .. })
+    }
 }
 
 impl Credentials {
@@ -147,65 +143,6 @@ impl Credentials {
         };
         SaslHandshakeRequest { mechanism: mechanism.name().into() }
     }
-
-    /// Logs in after the response to [`Credentials::handshake`]. Returns the session's lifetime, if it is limited.
-    pub(crate) async fn authenticate(
-        &self,
-        io: &Io,
-        connection: &mut Connection,
-        handshake_response: &[u8],
-    ) -> Result<Option<Duration>> {
-        check_mechanism(connection, &self.handshake().mechanism, handshake_response)?;
-        match self {
-            Credentials::Password(password) => {
-                let nonce = format!("{:016x}{:016x}", io.random_u64(), io.random_u64());
-                let result = take_steps(io, connection, Step::with_password(password, &nonce)).await;
-                result.with_context(|| {
-                    format!("the login as {:?} failed; check the user name and password", password.user)
-                })
-            }
-            Credentials::OAuth(first_message) => {
-                let first_message = first_message.clone();
-                let message = io.spawn_blocking(move || first_message()).await?.map_err(Error::msg)?;
-                take_steps(io, connection, Step::with_oauth(message)).await
-            }
-        }
-    }
-}
-
-async fn take_steps(io: &Io, connection: &mut Connection, mut step: Step) -> Result<Option<Duration>> {
-    loop {
-        let (reply, lifetime) = exchange(connection, step.message.clone()).await?;
-        let next = match step.expected {
-            Reply::ScramChallenge { .. } => io.spawn_blocking(move || step.advance(&reply)).await??,
-            _ => step.advance(&reply)?,
-        };
-        let Some(next) = next else { return Ok(Some(lifetime).filter(|it| !it.is_zero() && *it < MAX_SESSION)) };
-        step = next;
-    }
-}
-
-fn check_mechanism(connection: &Connection, name: &str, handshake_response: &[u8]) -> Result<()> {
-    let version = connection.versions.highest(ApiKey::SaslHandshake)?;
-    let response = decode::<SaslHandshakeRequest<'_>>(handshake_response, version, connection.correlation_id)?;
-    let code = response.error_code;
-    let offered = response.mechanisms.join(", ");
-    ensure!(
-        code == 0 || !offered.is_empty(),
-        "the listener does not use SASL; change security.protocol, or omit --user if you gave it"
-    );
-    ensure!(code == 0, "the broker does not offer {name}; set the SASL mechanism to one of {offered:.200}");
-    Ok(())
-}
-
-/// Returns the broker's reply, and the lifetime of the session.
-async fn exchange(connection: &mut Connection, message: Vec<u8>) -> Result<(Vec<u8>, Duration)> {
-    let request = SaslAuthenticateRequest { auth_bytes: message.into() };
-    let reply = connection.call_in_session(&request, |response| {
-        check_with_message(response.error_code, response.error_message.as_deref())?;
-        Ok((response.auth_bytes.into_owned(), Duration::from_millis(response.session_lifetime_ms.max(0) as u64)))
-    });
-    reply.await
 }
 
 #[cfg(test)]

@@ -2,13 +2,13 @@
 //!
 //! The phases are: connect, generate load, wait for the last acknowledgements, let the consumers catch up, and stop.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use engine_client::Client;
 use engine_runtime::io::{Class, Instant, Io};
-use futures_lite::future;
 use serde_json::Value;
 use units::{percent, whole};
 
@@ -351,17 +351,12 @@ fn least_partition_share(shared: &Shared) -> Option<f64> {
 /// Waits until the clients of the other processes of a sweep are ready too.
 async fn wait_for_team(io: &Io, shared: &Shared) {
     let Some(team) = &shared.plan.team else { return };
-    let stopped = async {
-        while !shared.stop_producers.is_set() {
-            io.sleep(POLL_INTERVAL).await;
-        }
-    };
-    let ready = async {
+    let mut ready = pin!(async {
         if let Err(error) = team.exchange(&Client::new(io.clone(), shared.plan.cluster.clone()), Value::Null).await {
             shared.abort(Failure::of("the step cannot start", &error));
         }
-    };
-    future::or(stopped, ready).await;
+    });
+    while !shared.stop_producers.is_set() && io.timeout(POLL_INTERVAL, &mut ready).await.is_none() {}
 }
 
 /// Returns the time until `--start-at`, which is zero if it has passed or is not set.

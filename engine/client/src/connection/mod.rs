@@ -1,5 +1,7 @@
 //! A connection to one broker: framing, version negotiation, and single requests.
 
+mod login;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
@@ -39,10 +41,6 @@ pub const HTTP_RESPONSE: &[u8] = b"HTTP";
 pub const HTTP_PORT_ERROR: &str = "this is an HTTP port; use the port of a Kafka listener, which is 9092 by default";
 /// How long connecting may take, including TLS and SASL.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// The share of a SASL session after which the client logs in again. The rest is for the requests in flight.
-const SESSION_SHARE: f64 = 0.75;
-/// Brokers refuse two renewals of a session within a second.
-const MIN_SESSION_USE: Duration = Duration::from_millis(1050);
 
 /// Returns the highest version of an API that this client sends, or `None` if it negotiates no version for that API.
 ///
@@ -261,31 +259,6 @@ impl Connection {
         Ok(())
     }
 
-    async fn log_in(&mut self) -> Result<()> {
-        let Some(credentials) = &self.security.credentials else { return Ok(()) };
-        self.send(&credentials.handshake(), self.versions.highest(ApiKey::SaslHandshake)?).await?;
-        let response = self.receive().await?;
-        self.finish_login(&response).await
-    }
-
-    /// Logs in again if that is due. No request may be in flight.
-    pub async fn renew_login(&mut self) -> Result<()> {
-        if self.login_due.is_some_and(|due| self.io.now() >= due) {
-            Box::pin(self.log_in()).await?;
-        }
-        Ok(())
-    }
-
-    /// Continues a login with the response to [`crate::sasl::Credentials::handshake`], the latest request. A caller
-    /// with requests in flight sends that handshake behind them, and nothing else until this function has returned.
-    pub async fn finish_login(&mut self, handshake_response: &[u8]) -> Result<()> {
-        let security = self.security.clone();
-        let credentials = security.credentials.as_ref().context("there are no credentials")?;
-        let lifetime = credentials.authenticate(&self.io.clone(), self, handshake_response).await?;
-        self.login_due = lifetime.map(|time| self.io.now() + time.mul_f64(SESSION_SHARE).max(MIN_SESSION_USE));
-        Ok(())
-    }
-
     /// Sends a request without waiting for its response.
     pub async fn send<'q, R: Request<'q>>(&mut self, request: &R, version: i16) -> Result<()> {
         self.correlation_id = self.correlation_id.wrapping_add(1);
@@ -309,7 +282,7 @@ impl Connection {
     }
 
     /// Like [`Connection::call`], but never logs in.
-    pub(crate) async fn call_in_session<'q, R: Request<'q>, T>(
+    async fn call_in_session<'q, R: Request<'q>, T>(
         &mut self,
         request: &R,
         read: impl FnOnce(R::Response<'_>) -> Result<T>,

@@ -18,7 +18,7 @@ ROOT=$(cd "$(dirname "$0")/../.." && pwd -P)
 PROGRAM=$1
 [[ $PROGRAM != */* ]] || PROGRAM=$(realpath --no-symlinks "$PROGRAM")
 case $PROGRAM in
-  */deps/*) PROFILE_DIR=${PROGRAM%/deps/*} ;;
+  */build/*/out/*) PROFILE_DIR=${PROGRAM%/build/*/out/*} ;;
   *) PROFILE_DIR=$(cd "$ROOT" && realpath -m --no-symlinks "${CARGO_TARGET_DIR:-target}/debug") ;;
 esac
 TEST_TMP=$(dirname "$PROFILE_DIR")/tmp

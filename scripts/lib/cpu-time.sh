@@ -15,7 +15,7 @@ case ${1##*/} in
     ;;
   *)
     activity=run-tests
-    for argument in "$@"; do [[ $argument != */deps/* ]] || binary=${argument##*/}; done
+    for argument in "$@"; do [[ $argument != */build/*/out/* ]] || binary=${argument##*/}; done
     crate=${CARGO_PKG_NAME:-}/${binary%-*}
     # A documentation test has a temporary binary.
     [ -n "${binary:-}" ] || crate=documentation

@@ -1,6 +1,6 @@
 //! The hash functions of SCRAM (RFC 5802), which clients, brokers and the controller share.
 
-use hmac::{Hmac, Mac};
+use hmac::{Hmac, KeyInit, Mac};
 use sha2::{Digest, Sha256, Sha512};
 
 use crate::link::field::variants;
@@ -36,8 +36,8 @@ impl ScramMechanism {
 
     /// Computes the HMAC of `text` with the mechanism's hash function.
     pub fn hmac(self, key: &[u8], text: &[u8]) -> Vec<u8> {
-        fn sum<M: Mac + hmac::digest::KeyInit>(key: &[u8], text: &[u8]) -> Vec<u8> {
-            let mut mac = <M as Mac>::new_from_slice(key).expect("HMAC takes keys of any length");
+        fn sum<M: Mac + KeyInit>(key: &[u8], text: &[u8]) -> Vec<u8> {
+            let mut mac = M::new_from_slice(key).expect("HMAC takes keys of any length");
             mac.update(text);
             mac.finalize().into_bytes().to_vec()
         }

@@ -256,7 +256,7 @@ impl Copier {
             };
             let metadata = open.metadata(&names).await?;
             // Another broker may know more than one that keeps giving useless answers.
-            *connection = Some(open).filter(|_| due.iter().all(|it| it.failures < FAILURES_BEFORE_REPORT));
+            *connection = due.iter().all(|it| it.failures < FAILURES_BEFORE_REPORT).then_some(open);
             Ok(metadata)
         };
         match metadata.await {

@@ -194,7 +194,7 @@ pub async fn run(mirroring: Rc<Mirroring>) {
             supervisor.apply(&image).await;
             supervisor.mirroring.io().sleep(MIN_SCAN_INTERVAL).await;
         }
-        scanned = Some(image).filter(|_| is_used);
+        scanned = is_used.then_some(image);
         shard.applied_images().notified_since(generation).await;
     }
 }

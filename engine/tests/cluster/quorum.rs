@@ -107,7 +107,7 @@ impl Cluster {
             timing: SessionTiming::default(),
             limits: MetadataLimits { entry_bytes: self.entry_bytes, ..MetadataLimits::NONE },
             max_unauthenticated: 64,
-            snapshot_after_bytes: Some(500).filter(|_| self.world.seed().is_multiple_of(2)),
+            snapshot_after_bytes: self.world.seed().is_multiple_of(2).then_some(500),
         };
         if let Some(standalone) = &self.standalone {
             config.bootstrap_servers = config.controllers.values().cloned().collect();

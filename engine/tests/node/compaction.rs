@@ -68,12 +68,7 @@ fn a_small_log_is_compacted_too() {
     for number in 0..100_u8 {
         let mut batch = BatchBuilder::new();
         let value = [number];
-        batch.append(
-            broker.core.io().wall_clock_ms(),
-            Some(&[number % 10]),
-            Some(&value[..]).filter(|_| number < 90),
-            &[],
-        );
+        batch.append(broker.core.io().wall_clock_ms(), Some(&[number % 10]), (number < 90).then_some(&value[..]), &[]);
         assert_eq!(broker.append_one(broker.id(0), &batch), ErrorCode::None);
     }
     for number in 0..60 {
@@ -256,7 +251,7 @@ impl Workload {
         let records: Vec<Appended> = (0..1 + self.rng.below(20))
             .map(|_| {
                 let value = vec![self.rng.below(256) as u8; 1 + self.rng.below(40) as usize];
-                let value = Some(value).filter(|_| self.rng.below(6) > 0);
+                let value = (self.rng.below(6) > 0).then_some(value);
                 Appended { key: self.rng.below(24) as u8, value, at_ms: now_ms, is_aborted }
             })
             .collect();

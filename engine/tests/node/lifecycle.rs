@@ -295,7 +295,7 @@ impl Client {
             if self.workload.rules.compacts {
                 // Large batches together have more keys than one compaction pass can track.
                 let key = (self.rng.below(8 * records) as u16).to_be_bytes();
-                batch.append(clock, Some(&key), Some(&value[..]).filter(|_| self.rng.below(6) > 0), &[]);
+                batch.append(clock, Some(&key), (self.rng.below(6) > 0).then_some(&value[..]), &[]);
             } else {
                 batch.append(clock, None, Some(&value), &[]);
             }

@@ -5,6 +5,7 @@ pub(crate) mod comparison;
 use std::time::{Duration, UNIX_EPOCH};
 
 use anyhow::Result;
+use minijinja::value::Serde;
 use minijinja::{Environment, HtmlEscape, Value};
 use serde::Serialize;
 use units::{decimal_size, optional, short, short_ms, significant};
@@ -94,7 +95,7 @@ fn render_template(source: &str, variables: impl Serialize) -> Result<String> {
     let mut environment = Environment::new();
     environment.add_filter("prose", |text: String| Value::from_safe_string(prose(&text)));
     // The name's extension turns on HTML escaping.
-    Ok(environment.render_named_str("page.html", source, variables)?)
+    Ok(environment.render_named_str("page.html", source, Serde(variables))?)
 }
 
 /// Returns `text` as HTML, in which each part between two backticks is code.

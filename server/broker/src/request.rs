@@ -435,7 +435,7 @@ impl RequestContext {
     ) -> Result<Response, ConnectionError> {
         let mut encoder = Encoder::frame();
         let throttle = self.encode(&mut encoder, response, version);
-        let mut chunks = SmallVec::<[Bytes; 1]>::with_capacity(encoder.max_chunks());
+        let mut chunks = SmallVec::<Bytes, 1>::with_capacity(encoder.max_chunks());
         encoder.finish_with(|chunk| chunks.push(chunk))?;
         let memory = match self.api_key {
             ApiKey::Fetch | ApiKey::ShareFetch => chunks.iter().map(Bytes::len).sum(),
@@ -568,7 +568,7 @@ fn range_in(frame: &[u8], text: &str) -> Range<usize> {
 /// An encoded response, with the memory reserved for it.
 pub struct Response {
     /// The buffers to send; empty if the client expects no response.
-    pub chunks: SmallVec<[Bytes; 1]>,
+    pub chunks: SmallVec<Bytes, 1>,
     /// Bytes of memory used by the response's buffers, `chunks`. A buffer that appears several times counts once, so
     /// this may be less than the bytes sent.
     pub memory: usize,

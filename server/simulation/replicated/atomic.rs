@@ -134,7 +134,7 @@ impl Writer {
         }
         self.sequence += RECORDS as i32;
         let committed = !self.router.rng.one_in(4);
-        clients.known.borrow_mut().transactions.insert(number, Some(false).filter(|_| !committed));
+        clients.known.borrow_mut().transactions.insert(number, (!committed).then_some(false));
         self.retry(async |it| it.end(committed).await).await?;
         // Reuse the sequence numbers, as librdkafka does if the batches were not acknowledged.
         if !committed && !self.bumps_epoch && self.router.rng.one_in(3) {

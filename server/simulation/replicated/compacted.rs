@@ -62,7 +62,7 @@ pub(crate) fn run_seed(seed: u64) -> Outcome {
                 // The stopped broker may be the only electable replica.
                 _ if !client.has_leader() => nemesis.start_all(),
                 _ => {
-                    let mut record = |_| (first_key + rng.below(24), Some(value).filter(|_| !rng.one_in(3)));
+                    let mut record = |_| (first_key + rng.below(24), (!rng.one_in(3)).then_some(value));
                     client.produce((0..6).map(&mut record).collect());
                     first_key += 2;
                 }

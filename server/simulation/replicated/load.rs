@@ -295,7 +295,7 @@ async fn produce(clients: Rc<Clients>, mut router: Router, partition_id: TopicPa
             let mut record = |n| {
                 (
                     n / 8 + rng.below(40),
-                    Some((number << 32) + n).filter(|_| !clients.is_compacted(partition_id.0) || !rng.one_in(3)),
+                    (!clients.is_compacted(partition_id.0) || !rng.one_in(3)).then_some((number << 32) + n),
                 )
             };
             let records: Vec<Record> = (sequence..sequence + count).map(&mut record).collect();

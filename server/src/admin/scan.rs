@@ -169,7 +169,7 @@ struct Pacer {
 
 impl Pacer {
     fn new(options: &ReadOptions, limits: PageLimits) -> Pacer {
-        let bytes_per_s = Some(limits.search_bytes_per_s).filter(|_| !options.filter.is_empty());
+        let bytes_per_s = (!options.filter.is_empty()).then_some(limits.search_bytes_per_s);
         Pacer { started: now(), bytes_per_s, fetched_bytes: 0, undecoded: Undecoded::default(), warnings: Vec::new() }
     }
 

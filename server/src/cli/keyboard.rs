@@ -49,7 +49,7 @@ impl Keyboard {
                 (mode.c_cc[libc::VMIN], mode.c_cc[libc::VTIME]) = (1, 0);
                 set_mode(&mode);
             }
-            let mut key = [b'q'];
+            let mut key = *b"q";
             if self.interrupt.has_input()
                 && (self.interrupt.read(&mut key).is_err() || key[0].eq_ignore_ascii_case(&b'q'))
             {

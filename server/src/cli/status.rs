@@ -37,7 +37,7 @@ fn render(status: &ClusterStatus) -> String {
         let roles = it.roles.join(",");
         let slowness = it.slowness.as_ref().map_or("", |it| if it.is_degraded { ",degraded" } else { ",slow" });
         let state = format!("{}{}{slowness}", it.state.name(), if it.is_drained { ",drained" } else { "" });
-        let leads = or_dash(Some(it.leads).filter(|_| it.state == NodeState::Up || !status.is_metadata_stale));
+        let leads = or_dash((it.state == NodeState::Up || !status.is_metadata_stale).then_some(it.leads));
         let replicas = it.replicas.to_string();
         let (id, address, rack) = (it.id.to_string(), or_dash(it.address.as_ref()), or_dash(it.rack.as_ref()));
         [

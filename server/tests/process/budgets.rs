@@ -60,7 +60,7 @@ fn start_with(folder: &Folder, shards: usize, memory: &str, journal: &str) -> Br
     let cores = vec![engine_runtime::io::linux::inherited_cpus()[0].to_string(); shards].join(",");
     let mut command = Command::new(env!("CARGO_BIN_EXE_corelog"));
     command.args(["--cores", &cores, "--memory", memory]);
-    command.args(Some(["--journal", journal]).filter(|_| !journal.is_empty()).iter().flatten());
+    command.args((!journal.is_empty()).then_some(["--journal", journal]).iter().flatten());
     command.args(["--listen", "127.0.0.1:0", "--http", "127.0.0.1:0", "--data-dir"]).arg(folder.data());
     Broker::spawn(folder, &mut command).expect("the broker starts")
 }

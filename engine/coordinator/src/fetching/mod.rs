@@ -44,7 +44,7 @@ pub(crate) const FIRST_EPOCH: i32 = 0;
 pub const LAST_EPOCH: i32 = -1;
 
 /// The partitions that a Fetch request lists. An incremental request often has one, which needs no allocation.
-pub type RequestedPartitions = smallvec::SmallVec<[(PartitionKey, FetchParams); 1]>;
+pub type RequestedPartitions = smallvec::SmallVec<(PartitionKey, FetchParams), 1>;
 
 /// The part of a Fetch request that concerns sessions.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -179,7 +179,7 @@ fn reordered_write_does_not_rewind_start_offset() {
     assert_eq!((harness.write(0, 10, 20, 29), harness.write(0, 0, 10, 19)), (Ok(()), Ok(())));
     let read = harness.read(1).expect("the state is readable");
     let accepted: Vec<_> = read.batches.iter().map(|batch| batch.first_offset..=batch.last_offset).collect();
-    assert_eq!((read.start_offset, accepted), (10, vec![10..=29]));
+    assert_eq!((read.start_offset, accepted), (10, Vec::from_iter(std::iter::once(10..=29))));
     assert_eq!(harness.restarted().states, harness.machine.states);
 }
 

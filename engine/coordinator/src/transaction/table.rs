@@ -394,7 +394,7 @@ mod tests {
             assert_eq!(table.replace(&id, new), old);
             assert_eq!(table.get(&id).as_deref(), expected.get(&id));
             if round % 100 == 0 {
-                let after = Some(id.as_str()).filter(|_| round % 200 == 0);
+                let after = (round % 200 == 0).then_some(id.as_str());
                 let rest = expected.iter().filter(|(id, _)| Some(id.as_str()) > after);
                 assert!(table.iter_after(after).eq(rest.map(|(id, state)| (id.into(), Cow::Borrowed(state)))));
             }

@@ -387,7 +387,7 @@ impl<M: PeerMessage> Peers<M> {
     }
 
     async fn accept(self: Rc<Self>, listener: Listener, max_unidentified: usize) {
-        for number in 0.. {
+        for number in 0..u64::MAX {
             while self.would_evict_too_early(max_unidentified) {
                 self.io.sleep(ACCEPT_PAUSE).await;
             }

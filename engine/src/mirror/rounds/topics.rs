@@ -199,7 +199,7 @@ async fn update(
     let mut changed = BTreeSet::new();
     for (Candidate { name, source, is_incomplete, takes_configs }, configs) in candidates.iter().zip(all_configs) {
         let (configs, result) = match configs {
-            Ok(configs) => (Some(configs.overrides).filter(|_| *takes_configs), Ok(())),
+            Ok(configs) => ((*takes_configs).then_some(configs.overrides), Ok(())),
             Err(error) => (None, Err(error)),
         };
         let own = own_topic(&image, &runner.name, name);

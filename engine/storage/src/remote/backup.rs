@@ -61,7 +61,7 @@ impl Rejected {
     fn passes<T>(&mut self, result: Result<T, String>) -> bool {
         let Err(description) = result else { return true };
         self.count += 1;
-        self.described.extend(Some(description).filter(|_| self.count <= MAX_DESCRIBED_ITEMS));
+        self.described.extend((self.count <= MAX_DESCRIBED_ITEMS).then_some(description));
         false
     }
 

@@ -33,7 +33,7 @@ pub use crate::log::producers::state::ActiveProducer;
 pub(super) const APPEND_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A list with an entry for each partition of a request. A single entry needs no allocation.
-pub type Parts<T> = SmallVec<[T; 1]>;
+pub type Parts<T> = SmallVec<T, 1>;
 
 /// A request to one shard. Most can come from another shard or another broker. An operation that only the node or the
 /// server starts usually needs no variant: it is a call of a service, through `Core::call_shard`.

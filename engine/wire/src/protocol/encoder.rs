@@ -62,7 +62,7 @@ pub struct Encoder {
     small: Vec<u8>,
     /// Parts of the output that are referenced instead of copied, such as record batches. Each comes with the position
     /// at which it belongs in the main output buffer, `small`.
-    spliced: SmallVec<[(usize, Bytes); 1]>,
+    spliced: SmallVec<(usize, Bytes), 1>,
     framed: bool,
     /// The quota throttle time to report to the client, in milliseconds. If a response's own `ThrottleTimeMs` is lower,
     /// this value is written instead.

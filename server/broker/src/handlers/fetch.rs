@@ -270,7 +270,7 @@ struct InFlightFetch<'a> {
     max_bytes: usize,
     /// One element for each marked partition that has been looked up, in the order of the response. There are often
     /// two: the partition of the previous response, and the one with new records.
-    parts: SmallVec<[PartitionFetch; 2]>,
+    parts: SmallVec<PartitionFetch, 2>,
     /// Memory reserved for the records that were read.
     memory: RecordMemory,
 }

@@ -128,7 +128,7 @@ impl Producer {
             let key = id as u64 / 40 + router.rng.below(10);
             let is_tombstone = target.topic == TABLE && router.rng.one_in(4);
             let header = (id as u32).to_be_bytes();
-            let value = Some(&value[..]).filter(|_| !is_tombstone);
+            let value = (!is_tombstone).then_some(&value[..]);
             builder.append(sent_ms, Some(&key.to_be_bytes()), value, &[(b"id", Some(&header))]);
             let bytes = value.map_or(0, <[u8]>::len) as u64;
             sent.push(SentRecord { partition: target.id, key, is_tombstone, bytes, sent_ms, transaction });

@@ -71,7 +71,7 @@ impl ExternalRegistry {
         let client = existing.map_or_else(|| RegistryClient::external(url, login, LOOKUP_TIME).map(Arc::new), Ok);
         let client = client.map_err(LookupError::Unavailable)?;
         let found = fetch(&client);
-        *self.client() = Some(client).filter(|_| !matches!(found, Err(LookupError::Unavailable(_))));
+        *self.client() = (!matches!(found, Err(LookupError::Unavailable(_)))).then_some(client);
         found
     }
 

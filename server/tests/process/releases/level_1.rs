@@ -167,8 +167,8 @@ fn a_killed_cluster_serves_all_its_records_once_every_node_has_started() {
     write_file(&saved, "secret", &"secret".repeat(8));
     let secret = saved.path("secret").display().to_string();
     let flags = [WITH_ACLS, OPEN_BY_DEFAULT, ["--cluster-secret", &secret]].concat();
-    for number in 1..=3 {
-        fs::rename(saved.path(&format!("{number}/data")), cluster.folders[number].data()).expect("one file system");
+    for (number, folder) in cluster.folders.iter().enumerate().take(4).skip(1) {
+        fs::rename(saved.path(&format!("{number}/data")), folder.data()).expect("one file system");
     }
     (1..=2).for_each(|number| cluster.start(number, &flags));
     cluster.await_log(1, "which the nodes [3] have not reported");

@@ -166,7 +166,7 @@ fn list(threads: &[Thread<'_>], work: &[Work]) -> Vec<Task> {
     for (position, role, _, member) in claims {
         let task = &mut tasks[position];
         task.has_former_active |= role == Role::Active;
-        task.former.extend(Some(member).filter(|_| task.former.len() < MAX_CANDIDATES));
+        task.former.extend((task.former.len() < MAX_CANDIDATES).then_some(member));
     }
     tasks
 }

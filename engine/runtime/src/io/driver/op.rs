@@ -151,7 +151,7 @@ pub(in crate::io) enum Address {
 /// The `msghdr` and `iovec` array of a vectored send.
 pub(in crate::io) struct Message {
     header: libc::msghdr,
-    vector: SmallVec<[libc::iovec; 4]>,
+    vector: SmallVec<libc::iovec, 4>,
 }
 
 const EMPTY_V6: libc::sockaddr_in6 = libc::sockaddr_in6 {

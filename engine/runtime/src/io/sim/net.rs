@@ -808,10 +808,10 @@ impl Sim {
                 net.listeners.iter().filter(|(_, listening)| listening.node == node).map(|(id, _)| *id).collect();
             listeners = ids.into_iter().filter_map(|id| net.listeners.remove(&id)).collect::<Vec<_>>();
             for (id, connection) in &mut net.connections {
-                for side in 0..2 {
-                    if connection.ends[side].node == node && connection.ends[side].open {
-                        connection.ends[side].shut = true;
-                        connection.ends[side].half_closed = true;
+                for (side, end) in connection.ends.iter_mut().enumerate() {
+                    if end.node == node && end.open {
+                        end.shut = true;
+                        end.half_closed = true;
                         sides.push((*id, side));
                     }
                 }

@@ -748,7 +748,7 @@ impl<'a> CompactionPass<'a> {
         schedules_pass: bool,
     ) -> io::Result<CleanedBatch> {
         let horizon_ms = self.context.now_ms.saturating_add(self.config.delete_retention_ms);
-        self.group.record_horizon(Some(horizon_ms).filter(|_| schedules_pass));
+        self.group.record_horizon(schedules_pass.then_some(horizon_ms));
         let retained = BatchView::parse(retained).map_err(invalid)?;
         let CompactionPass { unpacked, yield_budget, .. } = self;
         let work = async |bytes| spend(yield_budget, bytes).await;

@@ -130,7 +130,7 @@ pub(crate) async fn read(
             let visible_end = end_offset.min(log.corrupt_ranges.next_after(offset));
             // The tail may still hold records that compaction removed: deleted values, or aborted ones that no index
             // lists any more.
-            let tail = Some(&log.tail).filter(|_| offset >= log.compacted_end());
+            let tail = (offset >= log.compacted_end()).then_some(&log.tail);
             if let Some(chunks) = tail.and_then(|tail| tail.read(offset, visible_end, max_bytes, at_least_one)) {
                 return Ok(ReadOutcome::from_chunks(chunks, at_least_one));
             }

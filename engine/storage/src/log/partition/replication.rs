@@ -34,9 +34,7 @@ impl Log {
     pub(crate) fn read_for_follower(&self, offsets: Range<i64>, max_bytes: usize) -> Option<Vec<Bytes>> {
         let Range { start, end } = offsets;
         let source = match start < self.durable_end_offset() {
-            true => {
-                Some(&self.tail).filter(|_| start >= self.compacted_end() && self.corrupt_ranges.at(start).is_none())
-            }
+            true => (start >= self.compacted_end() && self.corrupt_ranges.at(start).is_none()).then_some(&self.tail),
             false => self.unflushed.as_ref(),
         };
         let read = |source: &Tail| source.read(start, end.min(self.corrupt_ranges.next_after(start)), max_bytes, true);

@@ -218,7 +218,7 @@ impl Prevalidator {
         if cache.image_offset != image.offset {
             *cache = RulesCache { image_offset: image.offset, rules: BTreeMap::new() };
         }
-        let key = Some(topic.id).filter(|_| !topic.configs.is_empty());
+        let key = (!topic.configs.is_empty()).then_some(topic.id);
         if let Some(rules) = cache.rules.get(&key) {
             return Some(rules.clone());
         }

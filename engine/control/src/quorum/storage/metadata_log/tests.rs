@@ -126,7 +126,7 @@ fn kill_during_appends(seed: u64) -> (World, NodeId) {
     let node = world.add_node();
     world.start(node, 1, async |io: Io| {
         let (mut log, _) = MetadataLog::open(&io, directory()).await.expect("a new log");
-        for number in 0.. {
+        for number in 0..u64::MAX {
             // Each frame fits in one sector, so an interrupted write often leaves it intact.
             log.append(0, 1, Bytes::copy_from_slice(&u64::to_le_bytes(number))).await.expect("no faults");
         }

@@ -54,7 +54,7 @@ prepare_cache() {
 }
 
 # The checks install further packages. These are needed by the build, or by two steps at once.
-step_packages() { install_missing python3:python3-venv setpriv:util-linux openssl:openssl; }
+step_packages() { install_missing setpriv:util-linux openssl:openssl; }
 step_format() {
   for manifest in Cargo.toml "${OTHER_WORKSPACES[@]}"; do "$CARGO" fmt --manifest-path "$manifest" --all --check; done
 }

@@ -141,7 +141,7 @@ CHANGES=$(git status --porcelain)
 [ -z "$CHANGES" ] || fail "commit or remove these files first:"$'\n'"$CHANGES"
 mkdir -p "$OUT" "$CARGO_TARGET_DIR"
 [ -z "$(ls -A "$OUT")" ] || fail "$OUT is not empty; remove it, or set OUT"
-install_missing rpmbuild:rpm cpio:cpio python3:python3
+install_missing rpmbuild:rpm cpio:cpio
 install_from_conda helm kubernetes-helm
 if has_aarch64; then
   install_missing aarch64-linux-gnu-gcc:gcc-aarch64-linux-gnu aarch64-linux-gnu-gcc:libc6-dev-arm64-cross \

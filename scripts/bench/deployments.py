@@ -87,7 +87,7 @@ class Deployment:
         if not self.memory_mib and len(self.nodes) > 1 and counters.CPUS << 30 > counters.MACHINE_MEMORY // 8:
             self.memory_mib = counters.MACHINE_MEMORY // 8 >> 20
 
-    def __enter__(self) -> "Deployment":
+    def __enter__(self) -> Deployment:
         with contextlib.ExitStack() as on_failure:
             on_failure.push(self)
             if self.rig.has_tls:

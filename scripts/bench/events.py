@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from typing import Any, TypeVar
+from typing import Any
 
 from brokers import Failure, eventually
 
@@ -24,11 +24,10 @@ KEYED_SEGMENTS = 50
 # Compaction counts as finished at this share of the log's first size. About a tenth remains in the end.
 COMPACTED_SHARE = 0.2
 
-T = TypeVar("T")
 Work = Callable[[], object]
 
 
-def in_background(work: Callable[[], T]) -> Future[T]:
+def in_background[T](work: Callable[[], T]) -> Future[T]:
     """Unlike that of an executor, this thread does not delay the exit after Ctrl-C."""
     future: Future[T] = Future()
 

@@ -25,7 +25,7 @@ from .measure import paper_values
 from .results import Values
 
 # The versions are pinned, so that a published run can be repeated.
-VERSIONS = {"rabbitmq": "4.2.5", "perf-test": "2.22.1", "activemq": "6.3.3", "activemq-perf": "6.2.3"}
+VERSIONS = {"rabbitmq": "4.2.5", "perf-test": "2.22.1", "activemq": "6.4.1", "activemq-perf": "6.2.3"}
 MAX_RUN_MESSAGES = 2_000_000
 
 Command = list[str | Path]

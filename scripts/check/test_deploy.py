@@ -89,7 +89,7 @@ def debian():
 @pytest.fixture(scope="module")
 def image(debian):
     tools.debian("buildah:buildah", "podman:podman", "/usr/lib/podman/netavark:netavark", "iptables:iptables",
-                 "/usr/lib/podman/aardvark-dns:aardvark-dns", "runc:runc", "go:golang-go")
+                 "/usr/lib/podman/aardvark-dns:aardvark-dns", "runc:runc")
     # The module from which Docker takes its default seccomp profile.
     module = json.loads(run("go", "mod", "download", "-json", "github.com/moby/profiles/seccomp@v0.3.0", cwd=WORK))
     shutil.copy(Path(module["Dir"], "default.json"), WORK / "docker-seccomp.json")

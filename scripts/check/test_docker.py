@@ -147,13 +147,11 @@ def build(variables=""):
 
 @pytest.fixture(scope="session")
 def node_modules():
-    return tools.node_modules("@testcontainers/kafka@11.14.0", "kafkajs@2.2.4")
+    return tools.node_modules("@testcontainers/kafka@12.2.0", "kafkajs@2.2.4")
 
 
 @pytest.fixture(scope="session")
 def go_test():
-    tools.debian("go:golang-go")
-
     def build_into(folder):
         tools.run("go", "test", "-c", "-vet=off", "-o", folder / "test", cwd=TESTS)
 

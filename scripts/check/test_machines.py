@@ -409,7 +409,8 @@ def default_broker(cpus, data):
     """Runs a broker that sees `cpus` CPUs and has no flag for its layout. Yields it with its number of shards."""
     library = Path("many-cpus.so").resolve()
     if not library.exists():
-        subprocess.run(["cc", "-shared", "-fPIC", ROOT / "scripts/check/many-cpus.c", "-o", library], check=True)
+        source = ROOT / "scripts/check/many-cpus.c"
+        subprocess.run(["cc", "-std=c23", "-shared", "-fPIC", source, "-o", library], check=True)
     environment = os.environ | {"LD_PRELOAD": str(library), "CPUS": str(cpus)}
     with Broker(["corelog", "--data-dir", data], "node.log", env=environment) as broker:
         broker.wait_until_started()

@@ -61,8 +61,7 @@ class Azurite(Broker):
     path = "/corelog"
 
     def __init__(self, folder):
-        # Version 3.37 needs Node 22.
-        program = tools.node_modules("azurite@3.35.0") / ".bin/azurite-blob"
+        program = tools.node_modules("azurite@3.38.0") / ".bin/azurite-blob"
         self.port = free_port()
         flags = ["--inMemoryPersistence", "--disableTelemetry", "--skipApiVersionCheck", "--silent"]
         command = [program, "--blobHost", "127.0.0.1", "--blobPort", self.port, *flags]

@@ -71,7 +71,7 @@ class Node(Broker):
             command = kafka_command(self.data, self.port, settings)
         super().__init__(command, work / f"{name}.log", env=os.environ | (environment or {}))
 
-    def __enter__(self) -> "Node":
+    def __enter__(self) -> Node:
         try:
             self.launch()
         except BaseException:

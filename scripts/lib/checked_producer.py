@@ -43,7 +43,7 @@ class Problems(dict[str, list[str]]):
     def add(self, kind: str, description: str) -> None:
         self.setdefault(kind, []).append(description)
 
-    def merge(self, other: "Problems") -> None:
+    def merge(self, other: Problems) -> None:
         for kind, descriptions in list(other.items()):
             self.setdefault(kind, []).extend(descriptions)
 
@@ -56,7 +56,7 @@ class Problems(dict[str, list[str]]):
 class Reading:
     """The records that one consumer has got. It takes eight bytes for each record."""
 
-    def __init__(self, producer: "CheckedProducer", is_in_group: bool = False) -> None:
+    def __init__(self, producer: CheckedProducer, is_in_group: bool = False) -> None:
         self.producer = producer
         self.is_in_group = is_in_group
         self.problems = Problems()

@@ -94,7 +94,6 @@ def conda(command: str, package: str) -> None:
 
 def jars(pom: Path, *options: str) -> Path:
     """Returns a folder with the dependencies of a Maven project."""
-    debian("javac:default-jdk-headless", "mvn:maven")
 
     def download(folder: Path) -> None:
         run("mvn", "-q", "-B", "-f", pom, "dependency:copy-dependencies", f"-DoutputDirectory={folder}", *options)
@@ -118,7 +117,6 @@ def java_class_path(libraries: Path, *sources: Path) -> str:
 
 def go_program(module: Path, *sources: Path) -> Path:
     """Builds the Go module in the folder `module`, or else `sources` with the dependencies of that module."""
-    debian("go:golang-go")
 
     def build(folder: Path) -> None:
         run("go", "build", "-buildvcs=false", "-o", folder / "program", *(sources or ["."]), cwd=module)
@@ -128,7 +126,6 @@ def go_program(module: Path, *sources: Path) -> Path:
 
 def node_modules(*packages: str) -> Path:
     """Returns the value of NODE_PATH for these npm packages."""
-    debian("node:nodejs", "npm:npm")
 
     def install(folder: Path) -> None:
         run("npm", "install", "--prefix", folder, "--silent", "--no-audit", "--no-fund", "--ignore-scripts", *packages)

@@ -11,7 +11,7 @@
       <dependency><groupId>org.apache.activemq</groupId><artifactId>activemq-kahadb-store</artifactId>
         <version>${activemq}</version></dependency>
       <dependency><groupId>org.slf4j</groupId><artifactId>slf4j-simple</artifactId>
-        <version>2.0.17</version></dependency>
+        <version>2.0.20</version></dependency>
       <dependency>
         <groupId>org.apache.activemq.tooling</groupId><artifactId>activemq-perf-maven-plugin</artifactId>
         <version>${activemq-perf}</version>

@@ -13,7 +13,7 @@ import tools
 
 pytestmark = [pytest.mark.nightly, pytest.mark.timeout(3600)]
 HERE = Path(__file__).parent
-AVRO_VERSION = "1.12.1"
+AVRO_VERSION = "1.12.2"
 
 
 def test_avro_compatibility(seed, count):

@@ -75,7 +75,7 @@ class Tab:
         if not request.url.removeprefix("blob:").startswith(self.api.origin):
             self.errors.append(f"request to another origin: {request.url}")
 
-    def run(self, step: Callable[["Tab"], None]) -> None:
+    def run(self, step: Callable[[Tab], None]) -> None:
         began = time.monotonic()
         try:
             step(self)

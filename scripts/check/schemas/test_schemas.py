@@ -31,7 +31,7 @@ NODE_CLIENT = "@confluentinc/schemaregistry@1.10.1"
 # The packages that its serializers import. Its other dependencies are large SDKs of key management services.
 NODE_PACKAGES = """@bufbuild/protobuf@2.17.0 @criteria/json-schema@0.10.0 @criteria/json-schema-validation@0.10.0
     @hapi/boom@10.0.1 ajv@8.21.0 async-mutex@0.5.0 avsc@5.7.9 axios@1.23.0 axios-retry@4.5.0
-    json-stringify-deterministic@1.0.16 lru-cache@10.4.3 simple-oauth2@5.1.0 uuid@11.1.1 validator@13.15.35""".split()
+    json-stringify-deterministic@1.0.19 lru-cache@10.4.3 simple-oauth2@5.1.0 uuid@11.1.1 validator@13.15.35""".split()
 # Each writer has this many registrations acknowledged before the kill, and as many after it.
 REGISTRATIONS = 15
 TOPICS = {schema_type: f"orders-{schema_type.lower()}" for schema_type in FORMATS}

@@ -34,6 +34,8 @@ CRATES_WITHOUT_TEXT = {
     "include_dir": ("MIT", "Copyright (c) Michael Bryan"),
     **dict.fromkeys(["jsonschema-graph", "jsonschema-regex", "jsonschema-value"],
                     ("MIT", "Copyright (c) 2020-2026 Dmitry Dygalo")),
+    **dict.fromkeys(["libmimalloc-sys", "mimalloc"],
+                    ("MIT", "Copyright (c) 2018-2026, OscarTHZhang, Microsoft Research, Daan Leijen")),
     **dict.fromkeys(["plotters", "plotters-backend", "plotters-svg"], ("MIT", "Copyright (c) 2019 Hao Hou")),
     "raft-proto": ("Apache-2.0", "Copyright 2019 TiKV Project Authors"),
     "rasciigraph": ("MIT", "Copyright (c) Orhan Balci"),

@@ -414,7 +414,11 @@ impl Encoder {
         let out = match self.0 {
             Writer::Plain(out) => out,
             Writer::Gzip(encoder) => encoder.finish().expect(INFALLIBLE),
-            Writer::Lz4(encoder) => encoder.finish().expect(INFALLIBLE),
+            Writer::Lz4(mut encoder) => {
+                // Without the flush, a frame of one block would also state its size, which Kafka's frames do not.
+                encoder.flush().expect(INFALLIBLE);
+                encoder.finish().expect(INFALLIBLE)
+            }
             Writer::Zstd(encoder) => encoder.finish().expect(INFALLIBLE),
             Writer::Snappy { mut block, mut out } => {
                 if !block.is_empty() {

@@ -392,8 +392,7 @@ impl Model {
             violation: 0,
         };
         s.metadata[0] = m;
-        for b in 0..N {
-            let r = &mut s.replica[b];
+        for (b, r) in s.replica.iter_mut().enumerate() {
             r.incarnation = 1;
             r.epoch = 1;
             r.role = if b == 0 { Role::Leader } else { Role::Follower };
@@ -585,8 +584,8 @@ impl Model {
         if c.set_min {
             out.push(Act::SetMin(if cur.min == 1 { 2 } else { 1 }));
         }
-        for k in 0..c.parked {
-            if s.parked[k].is_some() {
+        for (k, parked) in s.parked[..c.parked].iter().enumerate() {
+            if parked.is_some() {
                 out.push(Act::DeliverParked(k as u8));
                 out.push(Act::DropParked(k as u8));
             }

@@ -130,14 +130,12 @@ const Details = ({ node: { roles, address, rack, usage } }) => html`
     ]} />
   <//>`;
 
-/** A broker of release 0.2.0 reports no flags. */
 const Flags = ({ flags }) => html`
   <${Card} title="Tuning flags" hint="Values in effect, including defaults">
-    ${flags.length === 0 ? html`<p class="card-body muted">This release does not report its flags.</p>` : html`
-      <${Facts} items=${flags.map(([name, value]) => [
-        html`<span class="mono"><${Name} value=${name} /></span>`,
-        html`<${Name} value=${value} />`,
-      ])} />`}
+    <${Facts} items=${flags.map(([name, value]) => [
+      html`<span class="mono"><${Name} value=${name} /></span>`,
+      html`<${Name} value=${value} />`,
+    ])} />
   <//>`;
 
 /** These configs are shown even if they have their default. */

@@ -29,6 +29,8 @@ pub(crate) enum Cause {
     NothingMeasured,
     LateStart,
     Interrupted,
+    /// Another process of a split sweep has failed or was interrupted.
+    OtherProcess,
     #[serde(other)]
     Other,
 }
@@ -81,6 +83,7 @@ impl Cause {
             Cause::NothingMeasured => "no record after the warm-up",
             Cause::LateStart => "a missed start time",
             Cause::Interrupted => "an interruption",
+            Cause::OtherProcess => "another process of the sweep",
             Cause::Other => "an unexpected response",
         }
     }
@@ -108,6 +111,7 @@ impl Cause {
             Cause::NothingMeasured => "Raise --duration or --rate, or shorten --warmup.",
             Cause::LateStart => "Choose a later --start-at.",
             Cause::Interrupted => "Let the run finish. If it does not, check the brokers' logs.",
+            Cause::OtherProcess => "Read the output of the other processes, and start all of them again.",
             Cause::Other => "Read the broker's log.",
         }
     }

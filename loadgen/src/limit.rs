@@ -36,7 +36,7 @@ const MIN_MEASURED_S: f64 = 3.0;
 /// loadgen's wait for a CPU is mentioned from this share of the time.
 const NOTABLE_WAIT: f64 = 0.1;
 /// A quota is the limit if it holds back this many connections on average.
-const THROTTLED_CONNECTIONS: f64 = 0.25;
+const THROTTLED_CONNECTIONS: f64 = 0.05;
 /// A shard with less than this share of the mean traffic is idle.
 const IDLE_SHARE: f64 = 0.1;
 
@@ -73,6 +73,9 @@ fn name_consumers(measured: &Measurements, found: Limit) -> Limit {
 
 /// Returns the verdict on a sweep, from the step that has ended its rise.
 pub(crate) fn of_sweep(step: &RunResult) -> Limit {
+    if step.measured.throttled_s > 0.0 && step.limit.failure.is_none() {
+        return name_quota(&step.measured);
+    }
     if step.limit.resource != Resource::OfferedRate {
         return step.limit.clone();
     }
@@ -100,9 +103,13 @@ fn with_delay(measured: &Measurements, verdict: Limit) -> Limit {
 }
 
 fn quota(measured: &Measurements) -> Option<Limit> {
-    let connections = Some(measured.throttled_connections()).filter(|mean| *mean >= THROTTLED_CONNECTIONS)?;
-    let evidence = format!("On average, quotas held back {} connections.", significant(connections));
-    Some(limit(Resource::Quota, evidence, "List the quotas with `corelog quota list`, or with kafka-configs.sh."))
+    (measured.throttled_connections() >= THROTTLED_CONNECTIONS).then(|| name_quota(measured))
+}
+
+fn name_quota(measured: &Measurements) -> Limit {
+    let connections = significant(measured.throttled_connections());
+    let evidence = format!("On average, quotas held back {connections} connections.");
+    limit(Resource::Quota, evidence, "List the quotas with `corelog quota list`, or with kafka-configs.sh.")
 }
 
 /// Returns true if the latency or the number of durable writes held the run back, and not the bandwidth of a disk.
@@ -179,12 +186,17 @@ fn explain_failure(measured: &Measurements, has_producers: bool) -> Limit {
         && let Some(quota) = quota(measured)
     {
         let evidence = format!("{}. {}", capitalized(&message), quota.evidence);
-        return Limit { failure: Some(Cause::Quota), ..limit(Resource::Unknown, evidence, Cause::Quota.remedy()) };
+        return of_failure(Cause::Quota, evidence);
     }
     let (cause, evidence) = match has_producers && may_be_full.contains(&cause) && !measured.full_disks.is_empty() {
         true => (Cause::FullDisk, measured.full_disks.join(" ")),
         false => (cause, format!("{}.", capitalized(&message))),
     };
+    of_failure(cause, evidence)
+}
+
+/// Returns the verdict on a run or a sweep that has failed.
+pub(crate) fn of_failure(cause: Cause, evidence: String) -> Limit {
     Limit { failure: Some(cause), ..limit(Resource::Unknown, evidence, cause.remedy()) }
 }
 
@@ -357,6 +369,17 @@ fn explain_latency(measured: &Measurements, cluster: &ClusterLoad, overview: &st
         significant(in_flight)
     );
     limit(Resource::InFlight, evidence, "Raise producersPerTopic, maxInFlight or batchSize with --set.")
+}
+
+/// Returns a caveat if the records went to fewer replicas than the replication factor.
+pub(crate) fn missing_replicas(measured: &Measurements) -> Option<String> {
+    let partitions = measured.under_replicated_partitions?;
+    (partitions > 0).then(|| {
+        format!(
+            "{} ended with a replica out of sync; check that all brokers are running",
+            count(partitions, "partition")
+        )
+    })
 }
 
 /// Returns a caveat if the measurement was too short for a comparison.

@@ -43,6 +43,8 @@ pub(crate) struct RunResult {
     pub(crate) thresholds: Vec<ThresholdResult>,
     /// The reasons why the result is unfit for a comparison.
     pub(crate) caveats: Vec<String>,
+    /// The caveat of a merged result that lacks a process, for all or a part of its time.
+    pub(crate) missing_load: Option<String>,
     pub(crate) limit: Limit,
     #[serde(flatten)]
     pub(crate) measured: Measurements,
@@ -118,8 +120,14 @@ pub(crate) struct Measurements {
     pub(crate) overloaded: bool,
     /// Whether the consumers were the limit: they fell behind, or held the producers back.
     pub(crate) consumers_behind: bool,
-    /// The value of [`Row::consumer_lag_ms`] at the last acknowledgement.
+    /// The value of [`Row::consumer_lag_ms`] at the end of the load.
     pub(crate) consumer_lag_s: Option<f64>,
+    /// The produce latency that the workload asks for.
+    #[serde(default)]
+    pub(crate) linger_s: f64,
+    /// The lag that the workload asks for, with transactions or with a minimum for fetches.
+    #[serde(default)]
+    pub(crate) delivery_delay_s: f64,
     /// The share of the time in which producers waited for their consumers. `None` if nothing bounds the backlog.
     pub(crate) producers_held: Option<f64>,
     /// The time for which the brokers' quotas told connections to wait, summed over the connections and the whole run.
@@ -157,6 +165,9 @@ pub(crate) struct Measurements {
     /// The fullest network link of loadgen's machine. `None` for local brokers, or if no link has a known speed.
     pub(crate) link: Option<LinkLoad>,
     pub(crate) gaps: Vec<Gap>,
+    /// The producers' partitions that had a replica outside the ISR at the end. `None` without replication, after a
+    /// failure, and if the cluster did not tell.
+    pub(crate) under_replicated_partitions: Option<usize>,
     /// The records that were due but never acknowledged. No latency includes them.
     #[serde(default)]
     pub(crate) unacknowledged_records: u64,
@@ -199,11 +210,12 @@ impl Measurements {
     }
 
     pub(crate) fn producers_keep_up(&self) -> bool {
-        self.sustains(&self.throughput, &self.latency)
+        self.sustains(&self.throughput, &self.latency, self.linger_s)
     }
 
     pub(crate) fn consumers_keep_up(&self) -> bool {
-        self.delivered.as_ref().zip(self.end_to_end.as_ref()).is_none_or(|(rate, latency)| self.sustains(rate, latency))
+        let measured = self.delivered.as_ref().zip(self.end_to_end.as_ref());
+        measured.is_none_or(|(rate, latency)| self.sustains(rate, latency, self.linger_s + self.delivery_delay_s))
     }
 
     /// Returns true if clearly fewer records were delivered than produced.
@@ -212,11 +224,12 @@ impl Measurements {
         self.headline().records_per_s < min_rate
     }
 
-    /// A stall at the very end lowers a rate too, but unlike saturation it leaves the latency of most records low.
-    fn sustains(&self, reached: &Throughput, latency: &Summary) -> bool {
-        let max_ms = reached.seconds * 1e3 * (1.0 - SUSTAINED_SHARE);
+    /// A short stall at the very end lowers a rate too, and so does the `delay_s` that the workload asks for. Unlike
+    /// saturation, they leave the latency of most records low.
+    fn sustains(&self, reached: &Throughput, latency: &Summary, delay_s: f64) -> bool {
+        let max_ms = (reached.seconds * (1.0 - SUSTAINED_SHARE) + delay_s) * 1e3;
         let has_rate = reached.records_per_s >= self.offered_records_per_s.map(|rate| rate * SUSTAINED_SHARE);
-        has_rate || latency.p90_ms.or(latency.max_ms).is_some_and(|ms| ms < max_ms)
+        has_rate || self.gaps.is_empty() && latency.p90_ms.or(latency.max_ms).is_some_and(|ms| ms < max_ms)
     }
 
     /// Returns the mean number of connections that a quota held back. With `acks=0`, only a broker's statistics tell.
@@ -237,7 +250,7 @@ impl Measurements {
 
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Throughput {
-    /// The time from the end of the warm-up to the last record.
+    /// The time from the end of the warm-up to the end of the load, or to the last record if that is later.
     pub(crate) seconds: f64,
     pub(crate) records: u64,
     pub(crate) bytes: u64,
@@ -622,6 +635,11 @@ impl RunResult {
         self.thresholds.iter().find(|threshold| threshold.violated)
     }
 
+    /// Returns the reason why the run did not measure its whole load. Such a run can pass no condition.
+    pub(crate) fn incompleteness(&self) -> Option<String> {
+        if self.measured.interrupted { Some("the run was interrupted".into()) } else { self.missing_load.clone() }
+    }
+
     /// Returns the latency that the field `latency` holds.
     pub(crate) fn main_metric(&self) -> Metric {
         if self.setup.command == "consume" { Metric::EndToEnd } else { Metric::Produce }
@@ -645,6 +663,9 @@ pub(crate) struct SweepResult {
     pub(crate) ok: bool,
     /// Why the sweep ended.
     pub(crate) conclusion: String,
+    /// True if a signal has ended the sweep, in this process or in another.
+    #[serde(default)]
+    pub(crate) interrupted: bool,
     /// The reasons why the highest sustained rate is unfit for a comparison.
     pub(crate) caveats: Vec<String>,
     /// That of the lowest rate that was not sustained, or else of the highest rate.
@@ -737,6 +758,9 @@ mod tests {
             }
         };
         assert_eq!([5.0, 900.0].map(|p90_ms| run(100.0, 70.0, p90_ms).keeps_up()), [true, false]);
+        let gaps = vec![Gap { from_s: 1.9, to_s: 5.0, cause: String::new() }];
+        assert!(!Measurements { gaps, ..run(41.0, 41.0, 5.0) }.keeps_up());
+        assert!(Measurements { linger_s: 0.4, ..run(90.0, 90.0, 380.0) }.keeps_up());
         assert_eq!([94.0, 70.0].map(|delivered| run(95.5, delivered, 900.0).delivers_less()), [false, true]);
     }
 

@@ -143,12 +143,23 @@ impl Threshold {
             actual_ms,
         }
     }
+
+    /// Returns the violation of a threshold that cannot be evaluated for `reason`.
+    pub(crate) fn unevaluated(&self, reason: &str) -> ThresholdResult {
+        let actual = format!("no value, because {reason}");
+        ThresholdResult { condition: self.0.text.clone(), actual, violated: true, limit_ms: None, actual_ms: None }
+    }
 }
 
 impl RunResult {
     /// Evaluates further `--fail-if` conditions.
     pub(crate) fn check(&mut self, thresholds: &[Threshold]) {
-        self.thresholds.extend(thresholds.iter().map(|threshold| threshold.evaluate(&self.measured)));
+        self.record(thresholds.iter().map(|threshold| threshold.evaluate(&self.measured)).collect());
+    }
+
+    /// Adds the results of conditions, and decides whether the run has passed.
+    pub(crate) fn record(&mut self, results: Vec<ThresholdResult>) {
+        self.thresholds.extend(results);
         self.ok = self.measured.failures.count == 0 && self.violated().is_none();
     }
 }

@@ -315,8 +315,13 @@ impl Workload {
         if self.producer_rate > 0.0 || self.subscriptions_per_topic == 0 || self.backlog_bytes() > 0 {
             return None;
         }
+        Some(self.max_consumer_lag.0? + self.delivery_delay())
+    }
+
+    /// Returns how long a record may wait for its commit and for the minimum of a fetch, even on an idle cluster.
+    pub(crate) fn delivery_delay(&self) -> Duration {
         let fetch_wait = if self.fetch_min_bytes > 1 { self.fetch_max_wait.0 } else { Duration::ZERO };
-        Some(self.max_consumer_lag.0? + fetch_wait + self.transaction_interval.map_or(Duration::ZERO, |time| time.0))
+        fetch_wait + self.transaction_interval.map_or(Duration::ZERO, |time| time.0)
     }
 
     pub(crate) fn consumer_settings(&self) -> ConsumerSettings {

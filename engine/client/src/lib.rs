@@ -94,7 +94,7 @@ impl Client {
     }
 
     /// Repeats `attempt` until it succeeds, fails permanently, or the cluster's timeout has passed.
-    async fn retry<T>(&self, mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
+    pub async fn retry<T>(&self, mut attempt: impl AsyncFnMut() -> Result<T>) -> Result<T> {
         let (deadline, mut backoff) = (self.io.now() + self.cluster.timeout, MIN_BACKOFF);
         loop {
             match attempt().await {

@@ -26,6 +26,8 @@ pub struct Topic {
     pub id: Uuid,
     /// The number of replicas of a partition.
     pub replication_factor: usize,
+    /// The number of partitions that have a replica outside the ISR.
+    pub under_replicated_partitions: usize,
     /// Has an entry for every partition.
     pub leaders: BTreeMap<i32, Option<Broker>>,
 }
@@ -75,7 +77,9 @@ pub async fn fetch(client: &Client, topics: &[String]) -> Result<Metadata> {
         let leaders =
             topic.partitions.iter().map(|p| (p.partition_index, brokers.get(&p.leader_id).cloned())).collect();
         let replication_factor = topic.partitions.first().map_or(0, |partition| partition.replica_nodes.len());
-        topics.push(Topic { name, id: topic.topic_id, replication_factor, leaders });
+        let under_replicated_partitions =
+            topic.partitions.iter().filter(|it| it.isr_nodes.len() < it.replica_nodes.len()).count();
+        topics.push(Topic { name, id: topic.topic_id, replication_factor, under_replicated_partitions, leaders });
     }
     Ok(Metadata { brokers: brokers.into_values().collect(), topics })
 }

@@ -6,12 +6,14 @@ use anyhow::{Context, Result, ensure};
 
 use super::Status;
 use crate::cli::{CompareArgs, RankArgs};
-use crate::comparison::series::Series;
+use crate::comparison::series::{self, Series};
 use crate::comparison::session::Session;
 use crate::comparison::{Comparison, gate};
 use crate::report::{self, html, json, terminal};
+use crate::result::Saved;
 
 pub(crate) fn run(args: &CompareArgs) -> Result<Status> {
+    protect_results(args)?;
     let read = |path: &PathBuf| {
         let is_unique = args.results.iter().filter(|other| other.file_stem() == path.file_stem()).count() == 1;
         let label = path.file_stem().filter(|_| is_unique).unwrap_or(path.as_os_str());
@@ -24,6 +26,22 @@ pub(crate) fn run(args: &CompareArgs) -> Result<Status> {
     report::save(&args.json, json)
         .and(report::save(&args.html, || html::comparison::results(&comparison, &outcomes)))?;
     Ok(if outcomes.iter().any(|outcome| outcome.violated) { Status::ThresholdViolated } else { Status::Passed })
+}
+
+/// Refuses a report that would replace a measurement, or that the next comparison would take for one.
+fn protect_results(args: &CompareArgs) -> Result<()> {
+    for path in args.json.iter().chain(&args.html) {
+        let name = path.display();
+        let is_result = path.is_file() && Saved::read_rounds(path).is_ok();
+        ensure!(!is_result, "{name} is a saved result; choose another file for the comparison");
+        let folder = std::path::absolute(path)?.parent().and_then(|parent| parent.canonicalize().ok());
+        let is_among_results = folder.is_some() && args.results.iter().any(|it| it.canonicalize().ok() == folder);
+        ensure!(
+            !is_among_results || !series::is_result_name(path),
+            "{name} would count as a round of its directory; save the comparison elsewhere"
+        );
+    }
+    Ok(())
 }
 
 /// Fails, after the reports, if a round of any plan has failed.

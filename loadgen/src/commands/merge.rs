@@ -21,6 +21,7 @@ use crate::result::{Compression, Cpu, Gap, Interval, Measurements, Row, RunResul
 const MIN_OVERLAP: f64 = 0.9;
 
 pub(crate) fn run(args: &MergeArgs) -> Result<Status> {
+    super::check_paths(&args.reports, &args.results)?;
     let mut runs: Vec<RunResult> = Vec::new();
     let mut ids = BTreeSet::new();
     for path in &args.results {
@@ -41,7 +42,11 @@ pub(crate) fn run(args: &MergeArgs) -> Result<Status> {
         runs.push(*run);
     }
     let mut merged = merge(runs)?;
-    merged.check(&args.reports.fail_if);
+    let conditions = &args.reports.fail_if;
+    match merged.incompleteness() {
+        Some(reason) => merged.record(conditions.iter().map(|it| it.unevaluated(&reason)).collect()),
+        None => merged.check(conditions),
+    }
     report::print(&terminal::setup(&merged.setup));
     super::publish(&merged, &args.reports)
 }
@@ -87,15 +92,19 @@ pub(super) fn merge(mut runs: Vec<RunResult>) -> Result<RunResult> {
     }
     merged.limit = limit::of_run(measured, &merged.setup);
     merged.caveats = limit::too_short(measured).into_iter().collect();
+    merged.caveats.extend(limit::missing_replicas(measured));
     merged.caveats.extend(limit::idle_shards(measured).filter(|_| measured.offered_records_per_s.is_none()));
-    if overlap < MIN_OVERLAP {
-        merged.caveats.push(format!("the runs overlapped for only {} of their time; see --start-at", percent(overlap)));
-    }
     let processes = merged.ids.len();
     let parts = merged.setup.settings.get("split").and_then(|parts| parts.as_u64());
-    if let Some(parts) = parts.filter(|parts| *parts != processes as u64) {
-        merged.caveats.push(format!("the workload was split into {parts} parts, but {processes} results were merged"));
+    let mut missing = Vec::new();
+    if overlap < MIN_OVERLAP {
+        missing.push(format!("the runs overlapped for only {} of their time; see --start-at", percent(overlap)));
     }
+    if let Some(parts) = parts.filter(|parts| *parts != processes as u64) {
+        missing.push(format!("the workload was split into {parts} parts, but {processes} results were merged"));
+    }
+    merged.missing_load = missing.last().cloned();
+    merged.caveats.extend(missing);
     let rate =
         measured.offered_records_per_s.map(|rate| format!(" and {} records/s", significant(rate))).unwrap_or_default();
     let note = format!(
@@ -137,6 +146,10 @@ fn add(sum: &mut Measurements, more: Measurements) {
     more.delivered.iter().for_each(|delivered| add_counts(sum.delivered.get_or_insert_default(), delivered));
     sum.consumer_lag_s = combine(sum.consumer_lag_s, more.consumer_lag_s, f64::max);
     sum.producers_held = combine(sum.producers_held, more.producers_held, f64::max);
+    sum.linger_s = sum.linger_s.max(more.linger_s);
+    sum.under_replicated_partitions =
+        combine(sum.under_replicated_partitions, more.under_replicated_partitions, usize::saturating_add);
+    sum.delivery_delay_s = sum.delivery_delay_s.max(more.delivery_delay_s);
     sum.throttled_s += more.throttled_s;
     add_latencies(&mut sum.latency, more.latency);
     more.end_to_end.into_iter().for_each(|it| add_latencies(sum.end_to_end.get_or_insert_default(), it));
@@ -180,7 +193,7 @@ fn add(sum: &mut Measurements, more: Measurements) {
     sum.timeline.clear();
 }
 
-fn combine(a: Option<f64>, b: Option<f64>, with: fn(f64, f64) -> f64) -> Option<f64> {
+fn combine<T>(a: Option<T>, b: Option<T>, with: fn(T, T) -> T) -> Option<T> {
     a.into_iter().chain(b).reduce(with)
 }
 

@@ -8,8 +8,9 @@ mod split_sweep;
 pub(crate) mod standalone;
 pub(crate) mod sweep;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher, RandomState};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, Error, Result, ensure};
@@ -122,6 +123,7 @@ fn empty_plan(target: &Connected, cpus: &CpuArgs, reports: &ReportArgs, warmup: 
         max_warmup_records: u64::MAX,
         duration,
         backlog_bytes: 0,
+        delivery_delay: Duration::ZERO,
         cpus: cpus.cores.as_ref().map_or(vec![None], |list| list.0.iter().copied().map(Some).collect()),
         spin: Duration::from_micros(cpus.spin_us),
         broker_pids: cpus.broker_pid.clone(),
@@ -129,9 +131,11 @@ fn empty_plan(target: &Connected, cpus: &CpuArgs, reports: &ReportArgs, warmup: 
     }
 }
 
-/// Rejects report paths that cannot be written, before a run is spent on them.
+/// Rejects report paths that cannot be written, before a run is spent on them. No report may replace another one, or
+/// one of the `inputs`.
 #[expect(clippy::disallowed_methods, reason = "reports are written outside the load threads")]
-fn check_paths(args: &ReportArgs) -> Result<()> {
+fn check_paths(args: &ReportArgs, inputs: &[PathBuf]) -> Result<()> {
+    let mut taken = BTreeSet::from_iter(inputs.iter().filter_map(|path| path.canonicalize().ok()));
     for path in [&args.html, &args.json, &args.hgrm, &args.hgrm_e2e, &args.hlog].into_iter().flatten() {
         let has_directory = std::path::absolute(path)?.parent().is_some_and(|parent| parent.is_dir());
         ensure!(
@@ -145,9 +149,11 @@ fn check_paths(args: &ReportArgs) -> Result<()> {
             let opened = std::fs::OpenOptions::new().append(true).create(true).open(path);
             opened.with_context(|| format!("cannot write {}", path.display()))?;
         }
+        let is_free = !path.is_file() || taken.insert(path.canonicalize()?);
         if !existed {
             std::fs::remove_file(path)?;
         }
+        ensure!(is_free, "{} is named twice; give each report a file of its own", path.display());
     }
     Ok(())
 }
@@ -168,9 +174,17 @@ fn measure(plan: Plan, mut setup: Setup, args: &ReportArgs) -> Result<RunResult>
     let machine = Machine::now();
     let progress = Progress::new(args.quiet, plan.warmup + plan.duration);
     let has_producers = !plan.producers.is_empty();
-    let measured = load::execute(plan, progress)?;
+    let cluster = plan.cluster.clone();
+    let topics = plan.producers.iter().map(|job| &job.topic).filter(|topic| topic.replication_factor > 1);
+    let replicated = BTreeSet::from_iter(topics.map(|topic| topic.name.clone()));
+    let mut measured = load::execute(plan, progress)?;
+    if !replicated.is_empty() && !measured.has_failed() {
+        // An error must not cost the result.
+        measured.under_replicated_partitions = count_under_replicated(&cluster, replicated).ok();
+    }
     let seeks_maximum = has_producers && measured.offered_records_per_s.is_none();
     let mut caveats = Vec::from_iter(limit::too_short(&measured));
+    caveats.extend(limit::missing_replicas(&measured));
     if seeks_maximum {
         caveats.extend(limit::idle_shards(&measured));
     }
@@ -183,6 +197,7 @@ fn measure(plan: Plan, mut setup: Setup, args: &ReportArgs) -> Result<RunResult>
         command_line: std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect(),
         ids: vec![format!("{:016x}", RandomState::new().hash_one(0))],
         caveats,
+        missing_load: None,
         limit: limit::of_run(&measured, &setup),
         setup,
         machine,
@@ -193,6 +208,15 @@ fn measure(plan: Plan, mut setup: Setup, args: &ReportArgs) -> Result<RunResult>
     };
     run.check(&args.fail_if);
     Ok(run)
+}
+
+fn count_under_replicated(cluster: &Cluster, topics: BTreeSet<String>) -> Result<usize> {
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    with_client(cluster, async move |client| {
+        let topics = Vec::from_iter(topics);
+        let found = within(&client.io, TIMEOUT, client.retry(|| metadata::fetch(client, &topics))).await?;
+        Ok(found.topics.iter().map(|topic| topic.under_replicated_partitions).sum())
+    })
 }
 
 /// Prints the summary of a run and writes the requested files.

@@ -7,8 +7,10 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail, ensure};
 use engine_client::Cluster;
 use engine_client::admin::{CreatedTopic, TopicSettings, create_topic};
+use engine_client::error::code_of;
 use engine_client::metadata::{LATEST, Topic, locate};
 use units::{count, decimal_size, short, short_ms};
+use wire::protocol::ErrorCode;
 
 use super::{Connected, Status, rounds, sweep};
 use crate::cli::{RunArgs, SWEEP_FACTOR, SweepArgs};
@@ -99,7 +101,7 @@ pub(super) struct Runner<'a> {
 
 impl<'a> Runner<'a> {
     pub(crate) fn connect(args: &'a RunArgs) -> Result<Self> {
-        super::check_paths(&args.reports)?;
+        super::check_paths(&args.reports, &[])?;
         super::check_start_time(args.start_at)?;
         let target = super::connect(&args.connection)?;
         let mut broker_pids = args.cpus.broker_pid.clone();
@@ -260,6 +262,7 @@ impl<'a> Runner<'a> {
         let mut plan = Plan {
             max_warmup_records: max_records.map_or(u64::MAX, |records| records / 4),
             backlog_bytes: workload.backlog_bytes(),
+            delivery_delay: workload.delivery_delay(),
             ..self.empty_plan(workload)
         };
         if let Some(records) = max_records.filter(|_| workload.producer_rate > 0.0) {
@@ -402,7 +405,9 @@ impl<'a> OwnTopics<'a> {
             }
             Ok(())
         });
-        deleted.with_context(|| format!("cannot delete {names}"))
+        let is_disabled = deleted.as_ref().err().and_then(code_of) == Some(ErrorCode::TopicDeletionDisabled);
+        let remedy = if is_disabled { ", so this cluster needs --keep-topics" } else { "" };
+        deleted.with_context(|| format!("cannot delete {names}{remedy}"))
     }
 }
 

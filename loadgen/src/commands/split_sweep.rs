@@ -75,6 +75,8 @@ pub(super) fn merge_step(runner: &Runner<'_>, own: &RunResult, rate: f64) -> Res
         parts.push(part);
     }
     let mut merged = merge(parts)?;
+    // The merge's line has the rate of one step, but the report describes the whole sweep.
+    merged.setup.overview.clone_from(&own.setup.overview);
     merged.measured.offered_records_per_s = Some(rate);
     Ok(merged)
 }

@@ -232,7 +232,7 @@ fn consumer_settings(args: &ConsumeArgs) -> Result<ConsumerSettings> {
 fn connect(common: &Common) -> Result<(Connected, Plan)> {
     ensure!((1..=MAX_CLIENTS).contains(&common.connections), "--connections must be between 1 and {MAX_CLIENTS}");
     ensure!(common.records != Some(0), "--records must be at least 1");
-    super::check_paths(&common.reports)?;
+    super::check_paths(&common.reports, &[])?;
     let (warmup, duration) =
         (Duration::from_secs_f64(common.warmup), common.duration.map_or(MAX_DURATION, Duration::from_secs_f64));
     super::check_start_time(common.start_at)?;

@@ -2,21 +2,24 @@
 
 use std::time::Duration;
 
-use anyhow::{Error, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 use units::{decimal_size, optional, whole};
 
 use super::run::{OwnTopics, Runner, load_workload};
 use super::{Status, rounds, split_sweep};
 use crate::cli::SweepArgs;
+use crate::failure::{Cause, Failure};
 use crate::limit;
 use crate::load::Interrupted;
 use crate::load::team::Departure;
 use crate::report::{self, html, terminal};
-use crate::result::{FORMAT_VERSION, Resource, Saved, Setup, Step, SweepResult};
+use crate::result::{FORMAT_VERSION, Resource, RunResult, Saved, Setup, Step, SweepResult};
 use crate::space::{Verdict, Volume};
 use crate::workload::Workload;
 
 const STEP_DURATION: Duration = Duration::from_secs(2);
+/// A step lasts at least this many times the delay that its workload asks for, which could otherwise hide a backlog.
+const MIN_DELAYS_PER_STEP: u32 = 10;
 const STEP_WARMUP: Duration = Duration::from_millis(500);
 /// The first rate of a workload that has none, in records per second.
 const DEFAULT_FIRST_RATE: f64 = 10_000.0;
@@ -60,7 +63,7 @@ enum End {
     VolumeLimit,
     DiskSpace,
     Interrupted,
-    Failed(String),
+    Failed(Failure),
     Departed(Departure),
 }
 
@@ -114,7 +117,9 @@ fn measure(args: &SweepArgs, runner: &Runner<'_>, workload: &Workload, rate: f64
             return Err(error);
         }
         Err(error) if error.is::<Interrupted>() => End::Interrupted,
-        Err(error) => error.downcast().map_or_else(|error| End::Failed(format!("{error:#}")), End::Departed),
+        Err(error) => error
+            .downcast()
+            .map_or_else(|error| End::Failed(Cause::of(&error).with(format!("{error:#}"))), End::Departed),
     };
     steps.sort_by(|a, b| a.offered().total_cmp(&b.offered()));
     let best = steps.iter().rfind(|step| step.sustained);
@@ -129,7 +134,12 @@ fn measure(args: &SweepArgs, runner: &Runner<'_>, workload: &Workload, rate: f64
         _ => Status::Failed,
     };
     let is_failure = matches!(end, End::Failed(_) | End::Interrupted) || steps.is_empty();
-    let was_cut_short = matches!(end, End::Interrupted | End::Departed(_));
+    let interrupted = matches!(end, End::Interrupted | End::Departed(_));
+    let cause = match &end {
+        End::Failed(failure) => Some(failure.cause),
+        End::Departed(Departure { is_failure: true, .. }) => Some(Cause::OtherProcess),
+        _ => None,
+    };
     let mut conclusion = conclude(end, &steps);
     if let Some(missed) = &missed {
         conclusion += &format!(" The sustained rate meets --fail-if '{}' with {}.", missed.condition, missed.actual);
@@ -144,12 +154,16 @@ fn measure(args: &SweepArgs, runner: &Runner<'_>, workload: &Workload, rate: f64
     let decisive = &failed.or(explained).or(saturated).unwrap_or(&steps[steps.len() - 1]).run;
     let unsaturated =
         saturated.is_none().then(|| "the sweep ended before saturation, so its rate is no maximum".to_owned());
-    let caveats = unsaturated.into_iter().chain(limit::idle_shards(&decisive.measured)).collect();
+    let missing_replicas = steps.iter().find_map(|step| limit::missing_replicas(&step.run.measured));
+    let caveats =
+        [unsaturated, limit::idle_shards(&decisive.measured), missing_replicas].into_iter().flatten().collect();
     let mut limit = limit::of_sweep(decisive);
-    if was_cut_short && limit.resource == Resource::OfferedRate {
+    if let (Some(cause), None) = (cause, limit.failure) {
+        limit = limit::of_failure(cause, conclusion.clone());
+    } else if interrupted && limit.resource == Resource::OfferedRate {
         limit.next = "Run the sweep again, and let it reach its end.".into();
     }
-    let sweep = SweepResult { format_version: FORMAT_VERSION, ok, conclusion, caveats, limit, steps };
+    let sweep = SweepResult { format_version: FORMAT_VERSION, ok, conclusion, interrupted, caveats, limit, steps };
     Ok((sweep, status))
 }
 
@@ -158,7 +172,8 @@ fn first_step(args: &SweepArgs) -> Result<Workload> {
     let mut workload = load_workload(args.run.workload.as_deref().unwrap_or("max-rate"), &args.run)?;
     ensure!(workload.backlog_bytes() == 0, "a sweep cannot use a workload with a consumer backlog");
     if !workload.sweep && args.run.duration.is_none() {
-        workload.duration.0 = STEP_DURATION;
+        let delay = workload.producer_settings().linger() + workload.delivery_delay();
+        workload.duration.0 = STEP_DURATION.max(delay * MIN_DELAYS_PER_STEP);
         workload.warmup.0 = args.run.warmup.map_or(STEP_WARMUP, Duration::from_secs_f64);
     }
     if workload.producer_rate == 0.0 {
@@ -235,24 +250,23 @@ fn run_steps(
             // The part of one process does not belong in the curve.
             ensure!(!run.measured.interrupted, Interrupted);
             if run.measured.has_failed() {
-                return Err(Error::msg(run.measured.failures.first.join("; ")));
+                return Err(failure_of(&run).into());
             }
             run = split_sweep::merge_step(runner, &run, rate)?;
         }
         // A step is short by design, and the sweep has its own caveats.
         run.caveats.clear();
-        run.thresholds = args.run.reports.fail_if.iter().filter_map(|it| it.evaluate_step(&run.measured)).collect();
-        run.check(&[]);
+        run.thresholds.clear();
+        run.record(args.run.reports.fail_if.iter().filter_map(|it| it.evaluate_step(&run.measured)).collect());
         let measured = &run.measured;
         let reached = measured.headline().records_per_s;
-        let sustained = run.ok && !measured.interrupted && measured.keeps_up();
+        // A quota allows a short burst, so a step that it has throttled can still reach its rate.
+        let sustained = run.ok && !measured.interrupted && measured.keeps_up() && measured.throttled_s == 0.0;
         let offered = whole(rate);
         let p99 = optional(measured.latency.p99_ms);
         report::note(&format!("offered {offered:>10} records/s, reached {:>10}, p99 {p99} ms", optional(reached)));
         let end = match measured.has_failed() {
-            true if !measured.interrupted || measured.latency.n > 0 => {
-                Some(End::Failed(measured.failures.first.join("; ")))
-            }
+            true if !measured.interrupted || measured.latency.n > 0 => Some(End::Failed(failure_of(&run))),
             _ => measured.interrupted.then_some(End::Interrupted),
         };
         // A second attempt replaces the first.
@@ -269,6 +283,10 @@ fn run_steps(
     }
 }
 
+fn failure_of(run: &RunResult) -> Failure {
+    run.limit.failure.unwrap_or(Cause::Other).with(run.measured.failures.first.join("; "))
+}
+
 fn conclude(end: End, steps: &[Step]) -> String {
     match (end, steps.iter().find(|step| step.is_saturated())) {
         (End::Failed(reason), _) => format!("A step failed: {reason}"),
@@ -277,14 +295,19 @@ fn conclude(end: End, steps: &[Step]) -> String {
         (End::VolumeLimit, None) => "The volume limit ended the sweep before saturation; raise --max-bytes.".into(),
         (End::DiskSpace, None) => "The next step would not fit on the brokers' disks; shorten --duration.".into(),
         (End::Searched, None) => "The sweep reached --max-rate before saturation.".into(),
-        (_, Some(Step { run, .. })) => {
+        (end, Some(Step { run, .. })) => {
             let rate = optional(run.measured.offered_records_per_s);
-            match run.violated() {
+            let found = match run.violated() {
                 Some(threshold) => format!(
                     "The goal was missed at {rate} records/s: {} with {}.",
                     threshold.condition, threshold.actual
                 ),
                 None => format!("Saturated at {rate} records/s."),
+            };
+            match end {
+                End::VolumeLimit => found + " The volume limit ended the search early; raise --max-bytes.",
+                End::DiskSpace => found + " The brokers' disk space ended the search early; shorten --duration.",
+                _ => found,
             }
         }
     }

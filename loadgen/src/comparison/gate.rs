@@ -5,7 +5,9 @@
 use std::str::FromStr;
 
 use serde::Serialize;
+use units::count;
 
+use super::series::Series;
 use super::statistics::{Design, Ratio};
 use super::{Comparison, MIN_RESOLUTION, Metric};
 use crate::result::Saved;
@@ -73,6 +75,7 @@ pub(crate) fn evaluate(comparison: &Comparison, gates: &[Gate]) -> Vec<Outcome> 
                 Gate::Absolute(Threshold(condition)) => (condition, worst_round(condition, comparison, index)),
                 Gate::Relative(condition) => (condition, change(condition, comparison, index, RISK / tests as f64)),
             };
+            let found = found.and_then(|found| ensure_equal_rounds(series, &comparison.series[0]).map(|()| found));
             let (actual, violated) = found.unwrap_or_else(|reason| (reason, true));
             outcomes.push(Outcome {
                 result: series.label.clone(),
@@ -91,6 +94,7 @@ fn worst_round(condition: &Condition, comparison: &Comparison, index: usize) -> 
     if let Some(failure) = rounds.iter().find_map(Saved::failure) {
         return Err(format!("a round failed: {failure}"));
     }
+    ensure_complete(&comparison.series[index])?;
     if !condition.quantity.is_rate() && rounds.iter().any(|round| !round.run().measured.keeps_up()) {
         return Err("a round did not keep up with its offered rate".into());
     }
@@ -98,6 +102,19 @@ fn worst_round(condition: &Condition, comparison: &Comparison, index: usize) -> 
     let worst = values.and_then(|it| it.into_iter().reduce(if condition.fails_above { f64::max } else { f64::min }));
     let worst = worst.ok_or("not measured")?;
     Ok((condition.quantity.describe(worst), condition.is_met_by(worst)))
+}
+
+/// A run that cannot connect saves no result, so only the count shows that its broker has crashed.
+fn ensure_equal_rounds(series: &Series, baseline: &Series) -> Result<(), String> {
+    let [found, expected] = [series, baseline].map(|it| it.rounds.len());
+    if found == expected {
+        return Ok(());
+    }
+    Err(format!("found {}, expected {expected} as in {}", count(found, "round"), baseline.label))
+}
+
+fn ensure_complete(series: &Series) -> Result<(), String> {
+    series.incompleteness().map_or(Ok(()), |reason| Err(format!("{} is incomplete: {reason}", series.label)))
 }
 
 /// The value of a sweep is that of its highest sustained rate.
@@ -114,6 +131,11 @@ fn change(condition: &Condition, comparison: &Comparison, index: usize, risk: f6
     }
     if let Some((label, obstacle)) = [0, index].iter().find_map(|&it| Some((&all[it].label, all[it].obstacle()?))) {
         return Err(format!("{label} gets no ratio: {obstacle}"));
+    }
+    ensure_complete(&all[0])?;
+    ensure_complete(&all[index])?;
+    if all[index].shares_round_with(&all[0]) {
+        return Err("both results have the same round; remove the copy".into());
     }
     if comparison.measure_difference(index).is_some() {
         return Err("the results measured different things".into());
@@ -148,7 +170,11 @@ fn change(condition: &Condition, comparison: &Comparison, index: usize, risk: f6
     let is_suspected = !is_confirmed && condition.is_met_by(ratio.estimate);
     let is_met = is_confirmed || is_suspected && ratio.estimate.ln().abs() >= MAX_UNCONFIRMED_FACTOR.ln();
     let [estimate, low, high] = [ratio.estimate, low, high].map(|it| format!("{:+.0}%", (it - 1.0) * 100.0));
-    let doubt = if is_suspected { "; more rounds could confirm it" } else { "" };
+    let doubt = match (is_suspected, is_met) {
+        (false, _) => "",
+        (true, false) => "; more rounds could confirm it",
+        (true, true) => "; a factor of two counts even before more rounds confirm it",
+    };
     Ok((format!("{estimate} ({low} to {high}){doubt}"), is_met))
 }
 

@@ -7,7 +7,7 @@
 pub(crate) mod gate;
 pub(crate) mod series;
 pub(crate) mod session;
-mod statistics;
+pub(crate) mod statistics;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -55,6 +55,10 @@ impl Saved {
         self.sweep()?.steps.iter().find(|step| step.is_saturated())?.run.measured.offered_records_per_s
     }
 
+    pub(crate) fn is_ok(&self) -> bool {
+        self.sweep().map_or(self.run().ok, |sweep| sweep.ok)
+    }
+
     pub(crate) fn limit(&self) -> &Limit {
         self.sweep().map_or(&self.run().limit, |sweep| &sweep.limit)
     }
@@ -94,6 +98,11 @@ impl Saved {
     }
 }
 
+/// Returns true if a directory's file with this name counts as a result.
+pub(crate) fn is_result_name(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "json")
+}
+
 /// Repetitions of one run, or of one sweep.
 pub(crate) struct Series {
     pub(crate) label: String,
@@ -109,7 +118,7 @@ impl Series {
         }
         let entries = path.read_dir().with_context(|| format!("cannot read {}", path.display()))?;
         let mut files = entries.map(|entry| Ok(entry?.path())).collect::<Result<Vec<_>>>()?;
-        files.retain(|file| file.extension().is_some_and(|extension| extension == "json"));
+        files.retain(|file| is_result_name(file));
         Series::from_files(label, &files)
     }
 
@@ -158,6 +167,20 @@ impl Series {
         }
         let failures = Vec::from_iter(self.rounds.iter().filter_map(Saved::failure));
         Some(format!("{} of {} rounds failed: {}", failures.len(), self.rounds.len(), failures.first()?))
+    }
+
+    /// Returns the reason why some round did not measure its whole load.
+    pub(super) fn incompleteness(&self) -> Option<String> {
+        self.rounds.iter().find_map(|round| match round {
+            Saved::Run(run) => run.incompleteness(),
+            Saved::Sweep(sweep) => sweep.interrupted.then(|| "the sweep was interrupted".to_owned()),
+        })
+    }
+
+    /// Returns true if one round is in both series.
+    pub(super) fn shares_round_with(&self, other: &Series) -> bool {
+        let own = BTreeSet::from_iter(self.rounds.iter().map(|round| (round.started_ms(), &round.run().ids)));
+        other.rounds.iter().any(|round| own.contains(&(round.started_ms(), &round.run().ids)))
     }
 
     /// Returns true if both series began each round before either began its next one.

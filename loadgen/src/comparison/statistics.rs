@@ -13,7 +13,8 @@ const DRIFT: f64 = 0.5;
 const WIDE: f64 = 1.5;
 /// More rounds are advised only until they would confirm the measured ratio, or at least this one.
 const NOTABLE: f64 = 1.25;
-const MAX_ROUNDS: usize = 100;
+/// More rounds are not advised; longer ones must lower the noise instead.
+pub(crate) const MAX_ROUNDS: usize = 100;
 
 /// The conditions of one comparison.
 #[derive(Clone, Copy)]
@@ -31,7 +32,8 @@ pub(crate) struct Ratio {
     pub(crate) estimate: f64,
     /// The lowest and the highest plausible ratio. `None` if a side has only one round.
     pub(crate) interval: Option<[f64; 2]>,
-    /// The rounds that each side needs, if the interval is too wide for a judgement and more rounds would help.
+    /// The rounds that each side needs, if the interval is too wide for a judgement. Above [`MAX_ROUNDS`], it
+    /// is only a lower bound.
     pub(crate) rounds_needed: Option<usize>,
 }
 
@@ -45,10 +47,10 @@ impl Ratio {
             [estimate / factor, estimate * factor]
         });
         let is_wide = |[low, high]: &[f64; 2]| (*low..=*high).contains(&1.0) && high.max(1.0 / low) > WIDE;
-        let rounds_needed = interval.filter(is_wide).and_then(|_| {
+        let rounds_needed = interval.filter(is_wide).map(|_| {
             let change = estimate.max(1.0 / estimate).max(NOTABLE);
             let more = Vec::from_iter(values.len().min(baseline.len()) + 1..=MAX_ROUNDS);
-            more.get(more.partition_point(|&rounds| factor([rounds; 2]) >= change)).copied()
+            more.get(more.partition_point(|&rounds| factor([rounds; 2]) >= change)).copied().unwrap_or(MAX_ROUNDS + 1)
         });
         Ratio { estimate, interval, rounds_needed }
     }

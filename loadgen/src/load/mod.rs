@@ -64,6 +64,8 @@ pub(crate) struct Plan {
     pub(crate) duration: Duration,
     /// The consumers start after this many bytes have been produced.
     pub(crate) backlog_bytes: u64,
+    /// The part of the consumers' lag that the workload asks for, with transactions or with a minimum for fetches.
+    pub(crate) delivery_delay: Duration,
     /// The CPU of each load thread; `None` leaves a thread unpinned.
     pub(crate) cpus: Vec<Option<usize>>,
     pub(crate) spin: Duration,
@@ -73,6 +75,11 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
+    /// Returns how long the consumers may receive nothing, although records are acknowledged.
+    fn delivery_timeout(&self) -> Duration {
+        self.cluster.timeout + self.delivery_delay
+    }
+
     /// Returns how many times each produced record must be consumed.
     fn fan_out(&self) -> u64 {
         let all = &self.subscriptions;

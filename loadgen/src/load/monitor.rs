@@ -134,15 +134,15 @@ impl Monitor<'_> {
         if now < shared.end(self.start) && !shared.producers.is_done() {
             self.regulate(now);
         }
-        self.producer_lag.observe(elapsed_s, produced.records);
-        self.consumer_lag.observe(elapsed_s, consumed.records);
+        let throttled_until_s = shared.throttled_until().since(self.start).as_secs_f64();
+        self.producer_lag.observe(elapsed_s, produced.records, throttled_until_s);
+        self.consumer_lag.observe(elapsed_s, consumed.records, throttled_until_s);
         let failovers_s = self.failover_seconds(now);
         if now >= self.sampler.next_tick() {
             let row = self.sampler.tick();
             if !row.warmup && !shared.producers.is_done() {
                 self.producer_lag.sample(shared.max_ms(|gauge| &gauge.backlog_ns), failovers_s);
-                let uncommitted = plan.producers[0].settings.transaction_interval.unwrap_or_default();
-                self.consumer_lag.sample(unread_ms - uncommitted.as_secs_f64() * 1e3, failovers_s);
+                self.consumer_lag.sample(unread_ms - plan.delivery_delay.as_secs_f64() * 1e3, failovers_s);
             }
         }
         if let Some(since) = self.catching_up_since.take_if(|_| unread_ms <= POLL_INTERVAL.as_millis() as f64) {
@@ -173,8 +173,8 @@ impl Monitor<'_> {
             self.polls += 1;
             self.held_polls += u64::from(held);
         }
-        if since.is_some_and(|since| now.since(since) > plan.cluster.timeout) {
-            let seconds = plan.cluster.timeout.as_secs_f64();
+        if since.is_some_and(|since| now.since(since) > plan.delivery_timeout()) {
+            let seconds = plan.delivery_timeout().as_secs_f64();
             let message = format!("a subscription received none of its acknowledged records for {seconds} s");
             self.shared.abort(Cause::NoResponse.with(message));
         }
@@ -201,12 +201,23 @@ impl Monitor<'_> {
         self.shared.interrupted.is_set() || self.shared.aborted.is_set()
     }
 
+    /// Returns true if the clients have finished their volume, or have failed. A schedule that has no further record
+    /// before the end of the duration is no such case.
+    fn has_ended_early(&self) -> bool {
+        let shared = self.shared;
+        let Some(job) = shared.plan.producers.first() else { return shared.consumers.is_done() };
+        let has_volume = || job.settings.max_records.is_some_and(|max| shared.totals().0.records >= max);
+        shared.producers.is_done() && (has_volume() || lock(&shared.failures).count > 0)
+    }
+
     /// Returns the share of the time in which the load threads ran or waited for a CPU.
     async fn generate_load(&mut self) -> f64 {
         let (shared, began, before) = (self.shared, self.io.now(), host::runnable_seconds(THREAD_NAME));
-        let clients = if shared.plan.producers.is_empty() { &shared.consumers } else { &shared.producers };
-        while !clients.is_done() && !self.is_stopping() && self.io.now() < shared.end(self.start) {
+        while !self.has_ended_early() && !self.is_stopping() && self.io.now() < shared.end(self.start) {
             self.poll().await;
+        }
+        if !shared.plan.producers.is_empty() && !self.has_ended_early() {
+            self.sampler.end_load(self.io.now().min(shared.end(self.start)));
         }
         let available = self.io.now().since(began).as_secs_f64() * shared.plan.cpus.len() as f64;
         (host::runnable_seconds(THREAD_NAME) - before) / available
@@ -257,7 +268,7 @@ impl Monitor<'_> {
             if is_at_end && consumed_records >= expected {
                 return;
             }
-            if self.io.now().since(began.max(consumed.last)) > shared.plan.cluster.timeout {
+            if self.io.now().since(began.max(consumed.last)) > shared.plan.delivery_timeout() {
                 let received = format!("the consumers received {consumed_records} of {expected}");
                 return shared.fail(match shared.plan.producers[0].settings.acks {
                     0 => Cause::Other.with(format!("records are missing, which acks=0 allows: {received}")),
@@ -310,6 +321,8 @@ impl Monitor<'_> {
         let mut result = Measurements {
             offered_records_per_s: offered,
             overloaded: overload.is_some(),
+            linger_s: plan.producers.first().map_or(0.0, |job| job.settings.linger().as_secs_f64()),
+            delivery_delay_s: plan.delivery_delay.as_secs_f64(),
             producers_held: (!plan.windows.is_empty()).then_some(held),
             throttled_s: shared.throttled_s(),
             loadgen_busy: busy,

@@ -20,8 +20,10 @@ pub(super) struct Backlog {
 
 impl Backlog {
     /// Notes that `records` have been completed at `now_s`. Call it much more often than [`Backlog::sample`].
-    pub(super) fn observe(&mut self, now_s: f64, records: u64) {
-        self.longest_stall_s = self.longest_stall_s.max(now_s - self.progress_at_s);
+    ///
+    /// The time before `throttled_until_s` is no stall, because a quota limits the capacity.
+    pub(super) fn observe(&mut self, now_s: f64, records: u64, throttled_until_s: f64) {
+        self.longest_stall_s = self.longest_stall_s.max(now_s - self.progress_at_s.max(throttled_until_s));
         if std::mem::replace(&mut self.records, records) != records {
             self.progress_at_s = now_s;
         }
@@ -77,7 +79,7 @@ mod tests {
         for step in 1..=400 {
             let now_s = step as f64 / 40.0;
             records = (records + capacity(now_s)).min(step * 25);
-            backlog.observe(now_s, records);
+            backlog.observe(now_s, records, 0.0);
             if step % 10 == 0 {
                 backlog.sample((step * 25 - records) as f64, failovers_s(now_s));
             }

@@ -18,6 +18,9 @@ const TICK: Duration = Duration::from_millis(250);
 /// Maximum length of the timeline, which has one row per tick. The report of a longer run has no timeline, only the
 /// series with one row per second.
 const MAX_TIMELINE_ROWS: usize = 400;
+/// The measurement includes the last delivery if that makes it longer by less than this share. The records of the last
+/// acknowledgements could otherwise never count as delivered.
+const MAX_LAST_DELIVERY_SHARE: f64 = 0.02;
 
 #[derive(Clone, Copy, Default)]
 struct Snapshot {
@@ -46,9 +49,11 @@ pub(super) struct Sampler<'a> {
     second: Window,
     /// The samples after the warm-up, until the last full second.
     measured: Histograms,
-    /// The time and the consumed totals of the latest poll, and of the two polls around the latest acknowledgement.
-    polled: (Instant, Totals),
-    around_last_ack: [(Instant, Totals); 2],
+    /// The time and the consumed totals of the latest two polls.
+    polled: [(Instant, Totals); 2],
+    /// The same for the two polls around the latest acknowledgement, or around `load_end` if that is later.
+    around_end: [(Instant, Totals); 2],
+    load_end: Instant,
     /// The polls that found new acknowledgements, each with the acknowledged records. Only the latest one and those with
     /// unread records are kept.
     acknowledged: VecDeque<(Instant, u64)>,
@@ -60,7 +65,7 @@ pub(super) struct Sampler<'a> {
 impl<'a> Sampler<'a> {
     pub(crate) fn new(io: &'a Io, shared: &'a Shared, progress: &'a Progress, start: Instant) -> Self {
         let (measured_from, tick, second, measured, spare, result) = Default::default();
-        let polled = (start, Totals::default());
+        let polled = [(start, Totals::default()); 2];
         let mut sampler = Sampler {
             io,
             shared,
@@ -71,7 +76,8 @@ impl<'a> Sampler<'a> {
             second,
             measured,
             polled,
-            around_last_ack: [polled; 2],
+            around_end: polled,
+            load_end: start,
             acknowledged: [(start, 0)].into(),
             spare,
             result,
@@ -109,14 +115,21 @@ impl<'a> Sampler<'a> {
 
     /// Notes the totals at `now`. The more often, the more exactly the delivered rate ends with the produced one.
     pub(crate) fn poll(&mut self, now: Instant, produced: Totals, consumed: Totals) {
-        let before = std::mem::replace(&mut self.polled, (now, consumed));
+        let before = self.polled[1];
+        self.polled = [before, (now, consumed)];
         if self.acknowledged.back().is_some_and(|(_, records)| *records == produced.records) {
             return;
         }
-        self.around_last_ack = [before, self.polled];
+        self.around_end = self.polled;
         let read = self.read_by_each(before.1);
         self.acknowledged.drain(..self.acknowledged.partition_point(|(_, records)| *records <= read));
         self.acknowledged.push_back((now, produced.records));
+    }
+
+    /// Makes the time until `end` count, even if the producers were idle. `end` lies between the latest two polls.
+    pub(crate) fn end_load(&mut self, end: Instant) {
+        self.load_end = end;
+        self.around_end = self.polled;
     }
 
     /// Returns the records that each subscription has read on average, or the maximum if there is no subscription.
@@ -126,9 +139,9 @@ impl<'a> Sampler<'a> {
 
     /// Returns the consumed totals at `end`, which is not before the last acknowledgement.
     fn consumed_at(&self, end: Instant) -> Totals {
-        let [(before_at, before), (after_at, after)] = self.around_last_ack;
+        let [(before_at, before), (after_at, after)] = self.around_end;
         if end > after_at {
-            return self.polled.1;
+            return self.polled[1].1;
         }
         let share = per(end.since(before_at).as_secs_f64(), after.last.since(before_at).as_secs_f64());
         let between = |from: u64, to: u64| from + ((to - from) as f64 * share.unwrap_or(1.0).min(1.0)) as u64;
@@ -231,7 +244,7 @@ impl<'a> Sampler<'a> {
 
     /// Summarises the time since the warm-up. The monitor adds the events and the verdict.
     ///
-    /// A rate ends with its last record, but not before `min_end_s` seconds after the start.
+    /// A rate ends with its last record, but not before the load's end, or `min_end_s` seconds after the start.
     pub(crate) fn finish(mut self, min_end_s: f64) -> Measurements {
         let to = self.collect();
         self.end_second(to);
@@ -242,9 +255,13 @@ impl<'a> Sampler<'a> {
         let (latency, end_to_end) =
             if plan.producers.is_empty() { (end_to_end, None) } else { (produce, has_both.then_some(end_to_end)) };
         let warmup_s = from.at.since(self.start).as_secs_f64();
-        let min_s = min_end_s - warmup_s;
+        let mut end = to.produced.last.max(self.load_end).max(self.start + Duration::from_secs_f64(min_end_s));
+        let consumer_lag_s = has_both.then(|| self.consumer_lag_s(end, self.consumed_at(end)));
+        if has_both && to.consumed.last.since(end) < end.since(from.at).mul_f64(MAX_LAST_DELIVERY_SHARE) {
+            end = end.max(to.consumed.last);
+        }
+        let min_s = end.since(from.at).as_secs_f64();
         let throughput = throughput_between(from.at, min_s, self.primary(&from), self.primary(&to));
-        let end = to.produced.last.max(self.start + Duration::from_secs_f64(min_end_s));
         let consumed = self.consumed_at(end);
         let delivered = has_both.then(|| {
             // A backlog from the warm-up must not raise the rate above the produced one.
@@ -273,7 +290,7 @@ impl<'a> Sampler<'a> {
             warmup_s,
             consumed: has_both.then(|| throughput_between(from.at, min_s, from.consumed, to.consumed)),
             delivered,
-            consumer_lag_s: has_both.then(|| self.consumer_lag_s(end, consumed)),
+            consumer_lag_s,
             latency,
             end_to_end,
             scheduling_delay: (delay.n > 0).then_some(delay),

@@ -26,6 +26,7 @@ use wire::protocol::{ErrorCode, Records};
 use wire::record::{BatchBuilder, Scratch, batches};
 
 use super::{CHECK_INTERVAL, lock};
+use crate::failure::Cause;
 
 /// A message holds the result of a step, whose size grows with its duration and with the brokers' cores.
 const MAX_MESSAGE_BYTES: usize = 64 << 20;
@@ -110,14 +111,16 @@ impl Team {
         while values.len() < self.size {
             ensure!(
                 client.io.now() < deadline,
-                "only {} of {} processes reported within {} s; {}",
-                values.len(),
-                self.size,
-                timeout.as_secs(),
-                match position.turn {
-                    0 => "all need the same --start-at, --prefix and cluster".to_owned(),
-                    _ => format!("if one was killed, delete the topic {} and that process's topics", self.topic),
-                }
+                Cause::OtherProcess.with(format!(
+                    "only {} of {} processes reported within {} s; {}",
+                    values.len(),
+                    self.size,
+                    timeout.as_secs(),
+                    match position.turn {
+                        0 => "all need the same --start-at, --prefix and cluster".to_owned(),
+                        _ => format!("if one was killed, delete the topic {} and that process's topics", self.topic),
+                    }
+                ))
             );
             for (offset, Message { sender, body }) in self.read(client, &mut connection, &position).await? {
                 if values.len() == self.size {
@@ -132,7 +135,11 @@ impl Team {
                 }
             }
         }
-        ensure!(values.contains_key(&self.id), "{} other processes have joined this sweep; raise --split", self.size);
+        ensure!(
+            values.contains_key(&self.id),
+            "{} other processes have joined this sweep; start all again, with a new --start-at and their number as --split",
+            self.size
+        );
         position.turn += 1;
         position.members = values.keys().copied().collect();
         *lock(&self.position) = position;

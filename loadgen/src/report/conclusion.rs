@@ -7,8 +7,11 @@ use super::summary::{self, Table, row};
 use crate::comparison::gate::Outcome;
 use crate::comparison::series::Series;
 use crate::comparison::session::{BrokerPlan, Session};
+use crate::comparison::statistics::MAX_ROUNDS;
 use crate::comparison::{Comparison, Judgement, Metric};
 use crate::result::{Durability, Measurements, Resource, RunResult, Saved};
+
+const TOO_NOISY: &str = "more rounds would hardly help, so use a longer --duration or a quieter machine";
 
 /// Returns the warning that precedes everything else.
 pub(super) fn first_warning(comparison: &Comparison) -> Option<String> {
@@ -38,7 +41,9 @@ pub(super) fn sentences(comparison: &Comparison) -> Vec<String> {
         let needed = with(Judgement::TooFewRounds).filter_map(|it| it.samples[index].ratio?.rounds_needed).max();
         let too_few = needed.map(|rounds| {
             let names = names(Judgement::TooFewRounds);
-            format!("There are too few rounds to judge {label} in {names}; about {rounds} of each are needed.")
+            let remedy =
+                if rounds > MAX_ROUNDS { TOO_NOISY.into() } else { format!("about {rounds} of each are needed") };
+            format!("There are too few rounds to judge {label} in {names}; {remedy}.")
         });
         if !differences.is_empty() {
             let sentence = format!("{label} is {}.", differences.join(", and "));
@@ -155,9 +160,15 @@ pub(super) fn shown_runs(comparison: &Comparison) -> Vec<(String, &RunResult)> {
 pub(super) fn details(comparison: &Comparison) -> Vec<Table> {
     let runs = shown_runs(comparison);
     let mut rows = vec![
-        row("result", runs.iter().map(|(_, run)| summary::status(run.ok).into())),
+        row("result", comparison.series.iter().map(|series| summary::status(series.shown().is_ok()).into())),
         row("limited by", comparison.series.iter().map(|series| series.shown().limit().name().into())),
     ];
+    if comparison.series[0].rounds[0].sweep().is_some() {
+        rows.push(row(
+            "shown step, records/s",
+            runs.iter().map(|(_, run)| optional(run.measured.offered_records_per_s)),
+        ));
+    }
     if runs.iter().any(|(_, run)| run.setup.durability.is_some()) {
         let names = runs.iter().map(|(_, run)| run.setup.durability.map_or("-", Durability::name).into());
         rows.push(row("durability", names));
@@ -255,7 +266,11 @@ impl Advice {
             reason += " More --rounds or a longer --duration can resolve smaller differences.";
         }
         if let Some(rounds) = needed {
-            reason += &format!(" Measure again with --rounds {rounds}.");
+            reason += &if rounds > MAX_ROUNDS {
+                format!(" With this noise, {TOO_NOISY}.")
+            } else {
+                format!(" Measure again with --rounds {rounds}.")
+            };
             let flags = flags_to_copy(&format!("\"{best}\" leads so far"), session.plan(best));
             return Advice { headline: format!("There are too few rounds to find {goal}"), reason, flags };
         }

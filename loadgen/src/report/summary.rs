@@ -184,6 +184,11 @@ pub(super) fn warnings(run: &RunResult) -> Vec<String> {
     if measured.is_unbounded() && measured.consumers_behind {
         warnings.push("the consumers fell ever further behind, so no pipeline can sustain the produced rate".into());
     }
+    let end_s = measured.warmup_s + measured.throughput.seconds;
+    if measured.catch_up.as_ref().is_some_and(|catch_up| catch_up.to_s > end_s) {
+        warnings
+            .push("the consumers caught up only after the producers had stopped, which flatters the catch-up".into());
+    }
     for (id, cause) in measured.cluster.iter().flat_map(|cluster| &cluster.slow_brokers) {
         warnings.push(format!("the controller named broker {id} as slow ({cause}); see `corelog explain`"));
     }
@@ -257,6 +262,7 @@ pub(super) fn sweep_table(sweep: &SweepResult) -> Table {
         ];
         let sustained = match step.sustained {
             true => "yes",
+            false if step.is_saturated() && step.run.measured.throttled_s > 0.0 => "throttled",
             false if step.is_saturated() && step.run.limit.resource == Resource::OfferedRate => "missed goal",
             false if step.is_saturated() => "no",
             false => "interrupted",

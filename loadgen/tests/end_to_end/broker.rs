@@ -81,7 +81,12 @@ pub(crate) struct State {
     pub(crate) fetch_limits: [i32; 4],
     /// The throttle time of the next Produce response. The request after it waits that long.
     pub(crate) throttle_ms: i32,
+    /// The throttle time of every later Produce response.
+    pub(crate) later_throttle_ms: i32,
     pub(crate) throttled: Duration,
+    /// Each partition has two replicas, of which only one is in the ISR.
+    pub(crate) lacks_replica: bool,
+    pub(crate) refuses_deletions: bool,
     pub(crate) session_lifetime_ms: i64,
     /// For each login on a connection that was in use, the API of its previous request.
     pub(crate) renewed_after: Vec<ApiKey>,
@@ -184,8 +189,13 @@ impl Broker {
                 Some(CreateTopicsResponse { topics, ..Default::default() })
             }),
             ApiKey::DeleteTopics => handle(frame, |request: DeleteTopicsRequest<'_>| {
-                self.state().topics.remove(&*request.topic_names[0]);
-                Some(DeleteTopicsResponse { responses: vec![Default::default()], ..Default::default() })
+                let mut result = DeletableTopicResult::default();
+                if self.state().refuses_deletions {
+                    result.error_code = ErrorCode::TopicDeletionDisabled.into();
+                } else {
+                    self.state().topics.remove(&*request.topic_names[0]);
+                }
+                Some(DeleteTopicsResponse { responses: vec![result], ..Default::default() })
             }),
             ApiKey::DescribeConfigs => handle(frame, |_: DescribeConfigsRequest<'_>| {
                 let value = self.state().configs.get("flush.messages").cloned().unwrap_or(i64::MAX.to_string());
@@ -233,10 +243,15 @@ impl Broker {
         let port = self.state().advertised_port.unwrap_or(self.port).into();
         let broker = MetadataResponseBroker { host: "127.0.0.1".into(), port, ..Default::default() };
         let topic_id = self.state().topic_id;
+        let mut partition = MetadataResponsePartition::default();
+        if self.state().lacks_replica {
+            partition.replica_nodes = [0, 1].into();
+            partition.isr_nodes = [0].into();
+        }
         let topics = request.topics?.into_iter().map(|topic| MetadataResponseTopic {
             name: topic.name,
             topic_id,
-            partitions: vec![Default::default()],
+            partitions: vec![partition.clone()],
             ..Default::default()
         });
         let other = self.state().other_host;
@@ -263,7 +278,8 @@ impl Broker {
         let (topic, delay) = (&request.topic_data[0], self.state().delay);
         let throttled = std::mem::take(&mut self.state().throttled);
         std::thread::sleep(delay + throttled);
-        let throttle_time_ms = std::mem::take(&mut self.state().throttle_ms);
+        let later_throttle_ms = self.state().later_throttle_ms;
+        let throttle_time_ms = std::mem::replace(&mut self.state().throttle_ms, later_throttle_ms);
         self.state().throttled = Duration::from_millis(throttle_time_ms as u64);
         let batch = BatchView::parse(topic.partition_data[0].records.as_ref()?.slices().next()?).unwrap();
         let State { topics, fault, max_records, produce_error, .. } = &mut *self.state();

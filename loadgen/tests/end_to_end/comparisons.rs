@@ -223,6 +223,8 @@ fn a_large_difference_in_few_noisy_rounds_asks_for_more() {
     let [slow, fast] = [rounds(0, [100.0, 140.0, 70.0]), rounds(5, [500.0, 400.0, 620.0])];
     let text = results.compare(&slow, &fast);
     assert!(text.ends_with("too few rounds to judge b in rate; about 4 of each are needed."), "{text}");
+    let text = results.compare(&slow, &rounds(5, [10.0, 100.0, 1000.0]));
+    assert!(text.contains("too few rounds to judge b in rate; more rounds would hardly help"), "{text}");
     results.write_session();
     let text = results.output("rank session --html page", &slow, &fast);
     assert!(text.contains("too few rounds to find the highest rate") && text.contains("--rounds 4"), "{text}");
@@ -240,6 +242,7 @@ fn a_gate_fails_on_a_confirmed_change_and_on_a_missing_value() {
         json!({"rounds": Vec::from_iter(rounds)})
     };
     let gate = |condition: &str, a: &Value, b: &Value, status| {
+        std::fs::remove_file(results.lab.dir.join("result.json")).unwrap();
         results.lab.write("a.json", &a.to_string());
         results.lab.write("b.json", &b.to_string());
         results.lab.run(&format!("compare a.json b.json --fail-if {condition} --json result.json --html page"), status)
@@ -257,9 +260,9 @@ fn a_gate_fails_on_a_confirmed_change_and_on_a_missing_value() {
     let mut overloaded = base.clone();
     overloaded["rounds"][2]["overloaded"] = json!(true);
     gate("p99>2.5ms", &base, &overloaded, 3);
-    let mut few = base.clone();
+    let mut few = at_p99(1, 2.0);
     few["rounds"].as_array_mut().unwrap().truncate(2);
-    let mut other_load = base.clone();
+    let mut other_load = at_p99(1, 2.0);
     for round in other_load["rounds"].as_array_mut().unwrap() {
         round["settings"]["messageSize"] = json!(7);
     }
@@ -272,8 +275,68 @@ fn a_gate_fails_on_a_confirmed_change_and_on_a_missing_value() {
     let fast = results.rounds(0, 100.0);
     gate("rate<-10%", &fast, &results.rounds(5, 70.0), 3);
     gate("rate<-10%", &fast, &results.rounds(5, 130.0), 0);
-    for (condition, other) in [("p99>+10%", &fast), ("rate<-10%", &fast["rounds"][0]), ("e2e.p99>+10%", &fast)] {
+    let equal = results.rounds(5, 100.0);
+    for (condition, other) in [("p99>+10%", &equal), ("rate<-10%", &equal["rounds"][0]), ("e2e.p99>+10%", &equal)] {
         gate(condition, &fast, other, 3);
+    }
+}
+
+#[test]
+fn a_gate_fails_on_a_missing_interrupted_or_copied_round() {
+    let results = Results::new();
+    let base = results.rounds(0, 100.0);
+    let mut interrupted = results.rounds(5, 100.0);
+    interrupted["rounds"][1]["interrupted"] = json!(true);
+    let mut crashed = results.rounds(5, 100.0);
+    crashed["rounds"].as_array_mut().unwrap().pop();
+    for (condition, a, b, reason) in [
+        ("rate<50", &base, &crashed, "found 3 rounds, expected 4 as in a"),
+        ("rate<-10%", &base, &crashed, "found 3 rounds, expected 4 as in a"),
+        ("rate<50", &base, &interrupted, "b is incomplete: the run was interrupted"),
+        ("rate<-10%", &base, &interrupted, "b is incomplete: the run was interrupted"),
+        ("rate<-10%", &interrupted, &base, "a is incomplete: the run was interrupted"),
+        ("rate<-10%", &base, &base, "both results have the same round"),
+    ] {
+        let text = results.output(&format!("compare a.json b.json --fail-if {condition}"), a, b);
+        assert!(text.contains(reason), "{text}");
+    }
+}
+
+#[test]
+fn a_merged_result_that_lacks_a_part_passes_no_condition() {
+    let results = Results::new();
+    let part = |id: &str, parts: u64, seconds: f64| {
+        let mut run = results.closed_loop(0, 100.0);
+        run["ids"] = json!([id]);
+        run["settings"]["split"] = json!(parts);
+        run["seconds"] = json!(seconds);
+        run
+    };
+    let mut interrupted = part("b", 2, 4.0);
+    interrupted["interrupted"] = json!(true);
+    for (parts, other, status) in
+        [(2, part("b", 2, 4.0), 0), (3, part("b", 3, 4.0), 3), (2, part("b", 2, 1.0), 3), (2, interrupted, 3)]
+    {
+        results.lab.write("a.json", &part("a", parts, 4.0).to_string());
+        results.lab.write("b.json", &other.to_string());
+        results.lab.run("merge a.json b.json --fail-if gap>1h --json result.json", status);
+        results.lab.run("merge a.json b.json --json result.json", 0);
+        results.lab.run("compare result.json --fail-if gap>1h", status);
+    }
+}
+
+#[test]
+fn a_comparison_replaces_no_result_and_does_not_become_one() {
+    let Results { lab, template } = Results::new();
+    std::fs::create_dir(lab.dir.join("base")).unwrap();
+    lab.write("base/1.json", &template.to_string());
+    lab.assert_rejected("compare --json result.json base", "result.json is a saved result");
+    lab.assert_rejected("compare base --html base/1.json", "1.json is a saved result");
+    lab.assert_rejected("compare base result.json --json ./base/gate.json", "would count as a round");
+    lab.assert_rejected("merge base/1.json result.json --html base/../base/1.json", "is named twice");
+    lab.assert_rejected(&format!("{RUN} --html new --hlog ./new"), "is named twice");
+    for _ in 0..2 {
+        lab.output("compare base result.json --json gate.json --html base/gate.html");
     }
 }
 

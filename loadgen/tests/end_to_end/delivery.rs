@@ -60,6 +60,36 @@ fn the_allowed_backlog_holds_the_minimum_of_a_fetch() {
 }
 
 #[test]
+fn a_wait_that_the_workload_asks_for_is_no_saturation() {
+    let lab = Lab::new(State { fetch_delay: Duration::from_millis(1400), ..State::default() });
+    let result = lab.run(&format!("{RUN} -r 5 -d 2s -s fetchMinBytes=1MB -s fetchMaxWait=10s"), 0);
+    assert!(result["limit"]["resource"] == "offered_rate" && result["consumers_behind"] == false, "{result}");
+}
+
+#[test]
+fn a_long_fetch_wait_is_no_loss() {
+    let lab = Lab::new(State { fetch_delay: Duration::from_secs(4), ..State::default() });
+    lab.run(&format!("{RUN} -r 5 -d 1s --timeout 2s -s fetchMinBytes=1MB -s fetchMaxWait=20s"), 0);
+}
+
+#[test]
+fn the_time_after_the_last_record_counts() {
+    let result = Lab::new(State::default()).run(&format!("{RUN} -r 100 -d 1500ms -s arrival=burst -s burst=100"), 0);
+    assert!(number(&result, "/seconds") >= 1.5, "{}", result["seconds"]);
+    // The first fetch takes 1.6 s, and the producers wait for it until the end.
+    let lab = Lab::new(State { fetch_delay: Duration::from_millis(1600), ..State::default() });
+    let waits = "-s maxConsumerLag=1ms -s maxInFlight=1";
+    let result = lab.run(&format!("{RUN} {CLOSED_LOOP} -d 400ms --max-bytes 4MB {waits}"), 0);
+    assert!(number(&result, "/seconds") >= 0.4 && result["delivered"]["records"] == 0, "{}", result["delivered"]);
+}
+
+#[test]
+fn a_missing_replica_is_a_caveat() {
+    let lab = Lab::new(State { lacks_replica: true, ..State::default() });
+    assert!(lab.output(&format!("{RUN} {THOUSAND}")).contains("1 partition ended with a replica out of sync"));
+}
+
+#[test]
 fn consumers_that_get_nothing_fail_a_closed_loop() {
     let lab = Lab::new(State { fetch_delay: Duration::from_secs(600), ..State::default() });
     let result = lab.run(&format!("{RUN} {CLOSED_LOOP} -d 1h --timeout 2s --max-bytes 4MB"), 1);
@@ -82,6 +112,13 @@ fn a_throttle_is_a_quota_and_neither_a_gap_nor_a_timeout() {
     let lab = Lab::new(State { throttle_ms: 3000, ..State::default() });
     let result = lab.run(&format!("{RUN} {THOUSAND} --timeout 2500ms --fail-if gap>2s"), 0);
     assert!(result["limit"]["resource"] == "quota" && number(&result, "/throttled_s") == 2.5, "{}", result["limit"]);
+}
+
+#[test]
+fn a_backlog_that_a_quota_causes_fails_an_open_loop() {
+    let lab = Lab::new(State { throttle_ms: 4000, ..State::default() });
+    let result = lab.run(&format!("{RUN} -r 200 -d 3s"), 1);
+    assert!(result["overloaded"] == true && result["limit"]["resource"] == "quota", "{}", result["limit"]);
 }
 
 #[test]

@@ -19,6 +19,13 @@ fn one_pause_does_not_decide_a_sweep() {
 }
 
 #[test]
+fn a_sweep_says_when_its_volume_prevents_a_repeat() {
+    let lab = Lab::new(State::default());
+    let sweep = lab.run(&format!("{SWEEP} -r 100 -d 1s --max-bytes 6kB --fail-if p50>1us"), 3);
+    assert!(sweep["conclusion"].as_str().unwrap().contains("The volume limit ended the search early"), "{sweep}");
+}
+
+#[test]
 fn a_missed_goal_is_the_verdict_and_a_line_in_the_chart() {
     let lab = Lab::new(State::default());
     let sweep = lab.run(&format!("{SWEEP} -r 1 -d 1500ms --fail-if p90>1us --html page --hlog log"), 3);
@@ -26,6 +33,20 @@ fn a_missed_goal_is_the_verdict_and_a_line_in_the_chart() {
     let page = lab.read("page");
     assert!(page.contains("</i>goal: p90 at 1 µs<") && page.contains("</i>p90<") && page.contains("missed goal"));
     assert!(lab.read("log").contains("the lowest step of a sweep, at 1.00 records/s"));
+}
+
+#[test]
+fn a_throttled_step_is_not_sustained() {
+    let lab = Lab::new(State { later_throttle_ms: 1, ..State::default() });
+    let sweep = lab.run(&format!("{SWEEP} -r 1 -d 2500ms --html page"), 1);
+    assert!(sweep["limit"]["resource"] == "quota" && lab.read("page").contains(">throttled<"), "{sweep}");
+}
+
+#[test]
+fn an_error_between_the_steps_is_the_verdict() {
+    let lab = Lab::new(State { refuses_deletions: true, ..State::default() });
+    let sweep = lab.run(&format!("{SWEEP} -r 10 -d 1s"), 1);
+    assert!(sweep["limit"]["failure"] == "rejected" && sweep["limit"].to_string().contains("--keep-topics"), "{sweep}");
 }
 
 #[test]
@@ -100,4 +121,5 @@ fn ctrl_c_marks_the_step_of_a_sweep_as_interrupted() {
     let output = String::from_utf8(child.wait_with_output().unwrap().stdout).unwrap();
     assert!(output.lines().any(|line| line.starts_with("200 ") && line.ends_with(" interrupted")), "{output}");
     assert!(output.contains("the sweep ended before saturation"), "{output}");
+    assert_eq!(lab.result()["interrupted"], true);
 }

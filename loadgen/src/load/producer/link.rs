@@ -196,7 +196,9 @@ impl Link {
         queues.detach_all(self, &outage);
     }
 
+    /// A throttle time is no part of an outage. The broker closes a connection whose session expires during one.
     fn outage(&self, since: Instant, error: &Error) -> Outage {
+        let since = since.max(self.throttled_until.get());
         Outage { since, cause: format!("{}: {}", self.broker, error.root_cause()).into() }
     }
 
@@ -380,9 +382,10 @@ impl Link {
             }
             let wrong_offset = |error: Error| Cause::WrongRecords.with(format!("{error:#}"));
             if let Some(outage) = queues.acknowledge(batch, offset).map_err(wrong_offset)?
-                && now.since(outage.since) >= MIN_OUTAGE
+                && let since = outage.since.max(self.throttled_until.get())
+                && now.since(since) >= MIN_OUTAGE
             {
-                shared.add_gap(outage.since, now, &outage.cause);
+                shared.add_gap(since, now, &outage.cause);
             }
         }
         if records > 0 && matches!(settings.batching, Batching::Fixed { .. }) {

@@ -126,6 +126,14 @@ impl ProducerSettings {
         }
     }
 
+    /// Returns how long a record may wait for its batch to fill.
+    pub(crate) fn linger(&self) -> Duration {
+        match self.batching {
+            Batching::Linger { linger, .. } => linger,
+            Batching::Fixed { .. } => Duration::ZERO,
+        }
+    }
+
     /// Returns the part of `max_records` that falls to one of `producers`, in arrivals.
     fn max_arrivals(&self, index: usize, producers: usize) -> u64 {
         let Some(records) = self.max_records else { return u64::MAX };

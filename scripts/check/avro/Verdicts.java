@@ -293,7 +293,8 @@ public class Verdicts {
             case LONG -> out.writeLong(random.nextLong() >> random.nextInt(64));
             case FLOAT -> out.writeFloat(Float.intBitsToFloat(random.nextInt() & ~(1 << 23)));
             case DOUBLE -> out.writeDouble(random.nextGaussian());
-            case BYTES -> out.writeBytes(new byte[] {(byte) (random.nextInt(200) - 128), (byte) 0x80});
+            // The first byte is never -1, with which a decimal would have a shorter encoding.
+            case BYTES -> out.writeBytes(new byte[] {(byte) (2 * random.nextInt(100) - 128), (byte) 0x80});
             case STRING -> out.writeString(pick("", "text", "\u00e4\n\""));
             case FIXED -> out.writeFixed(new byte[schema.getFixedSize()]);
             case ENUM -> {

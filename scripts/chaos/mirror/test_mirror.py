@@ -439,11 +439,12 @@ def test_divergence(lab):
     mirror.run("promote", "--yes --unfenced", statuses=[1])
     for topic, expected in kept.items():
         same_records(f"the stopped topic {topic}", read(target, topic), expected)
+    assert len(read(target, "expired")) == 100, "the records that a damaged source must not take from the copy"
+
+    mirror.run("resync", "--yes")
     wait("the end of the skip", lambda: high_watermark(target, "expired") == 650)
     assert len(compare(source, target, "expired")) == 50, "the records after the skip"
     assert mirror.status()["skipped_offsets"] == 500, "the skipped offsets"
-
-    mirror.run("resync", "--yes")
     mirror.sync()
     mirror.verify(topics)
     for topic in kept:

@@ -207,9 +207,10 @@ class CheckedProducer:
         raise Failure(f"the producer's queue was full for {TIMEOUT_S} s")
 
     def flush(self) -> None:
+        deadline = time.monotonic() + TIMEOUT_S
         for producer in self.producers:
             try:
-                producer.flush(TIMEOUT_S)
+                producer.flush(max(0, deadline - time.monotonic()))
             except (KafkaException, SystemError) as error:
                 # After a fatal error, the client calls `on_delivery` with that exception pending: a SystemError.
                 self.problems.add("error", repr(error.__cause__ or error))

@@ -43,7 +43,7 @@ pub(crate) struct RunResult {
     pub(crate) thresholds: Vec<ThresholdResult>,
     /// The reasons why the result is unfit for a comparison.
     pub(crate) caveats: Vec<String>,
-    /// The caveat of a merged result that lacks a process, for all or a part of its time.
+    /// The caveat of a merged result from which a process is missing, for all or a part of its time.
     pub(crate) missing_load: Option<String>,
     pub(crate) limit: Limit,
     #[serde(flatten)]

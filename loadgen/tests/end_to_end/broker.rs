@@ -85,7 +85,7 @@ pub(crate) struct State {
     pub(crate) later_throttle_ms: i32,
     pub(crate) throttled: Duration,
     /// Each partition has two replicas, of which only one is in the ISR.
-    pub(crate) lacks_replica: bool,
+    pub(crate) has_lagging_replica: bool,
     pub(crate) refuses_deletions: bool,
     pub(crate) session_lifetime_ms: i64,
     /// For each login on a connection that was in use, the API of its previous request.
@@ -244,7 +244,7 @@ impl Broker {
         let broker = MetadataResponseBroker { host: "127.0.0.1".into(), port, ..Default::default() };
         let topic_id = self.state().topic_id;
         let mut partition = MetadataResponsePartition::default();
-        if self.state().lacks_replica {
+        if self.state().has_lagging_replica {
             partition.replica_nodes = [0, 1].into();
             partition.isr_nodes = [0].into();
         }

@@ -303,7 +303,7 @@ fn a_gate_fails_on_a_missing_interrupted_or_copied_round() {
 }
 
 #[test]
-fn a_merged_result_that_lacks_a_part_passes_no_condition() {
+fn a_merged_result_without_all_parts_passes_no_condition() {
     let results = Results::new();
     let part = |id: &str, parts: u64, seconds: f64| {
         let mut run = results.closed_loop(0, 100.0);

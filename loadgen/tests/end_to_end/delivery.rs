@@ -85,7 +85,7 @@ fn the_time_after_the_last_record_counts() {
 
 #[test]
 fn a_missing_replica_is_a_caveat() {
-    let lab = Lab::new(State { lacks_replica: true, ..State::default() });
+    let lab = Lab::new(State { has_lagging_replica: true, ..State::default() });
     assert!(lab.output(&format!("{RUN} {THOUSAND}")).contains("1 partition ended with a replica out of sync"));
 }
 

@@ -350,7 +350,7 @@ def test_quota(address, side):
 
 @pytest.mark.manual
 @pytest.mark.parametrize("workload", RETENTION)
-def test_sustainable(address, workload):
+def test_sustainable(address, workload, pytestconfig):
     """For a minute with retention, an open loop keeps up at 85 % of a closed loop's rate, and not at 125 %."""
 
     def run(name, rate):
@@ -363,7 +363,8 @@ def test_sustainable(address, workload):
         return result
 
     # A JVM compiles during its first run, and is slower then.
-    run("warm-up", 0)
+    if pytestconfig.option.kafka:
+        run("warm-up", 0)
     closed = run("closed", 0)
     assert closed["ok"] and closed["consumer_lag_s"] < 1
     limits = [run(f"at-{share}", share * closed["delivered"]["records_per_s"])["limit"] for share in (0.85, 1.25)]

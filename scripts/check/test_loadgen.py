@@ -351,7 +351,10 @@ def test_quota(address, side):
 @pytest.mark.manual
 @pytest.mark.parametrize("workload", RETENTION)
 def test_sustainable(address, workload, pytestconfig):
-    """For a minute with retention, an open loop keeps up at 85 % of a closed loop's rate, and not at 125 %."""
+    """For a minute with retention, an open loop keeps up at 85 % of a closed loop's rate, and not at 125 %.
+
+    The disk must keep its speed for minutes. If it drifts, put --basetemp on a tmpfs of 14 GiB.
+    """
 
     def run(name, rate):
         words = (f"run {workload} --rate {rate:.0f} --duration 1m --warmup 10s --max-bytes 0 --ignore-free-space -q "

@@ -663,7 +663,7 @@ pub(crate) struct SweepResult {
     pub(crate) ok: bool,
     /// Why the sweep ended.
     pub(crate) conclusion: String,
-    /// True if a signal has ended the sweep, in this process or in another.
+    /// True if a signal, or another process of a split sweep, has ended the sweep early.
     #[serde(default)]
     pub(crate) interrupted: bool,
     /// The reasons why the highest sustained rate is unfit for a comparison.

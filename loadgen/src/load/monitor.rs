@@ -201,8 +201,8 @@ impl Monitor<'_> {
         self.shared.interrupted.is_set() || self.shared.aborted.is_set()
     }
 
-    /// Returns true if the clients have finished their volume, or have failed. A schedule that has no further record
-    /// before the end of the duration is no such case.
+    /// Returns true if the clients have reached their volume limit, or have failed. Producers that have sent their
+    /// last scheduled record do not end the run early: the rest of its duration counts too.
     fn has_ended_early(&self) -> bool {
         let shared = self.shared;
         let Some(job) = shared.plan.producers.first() else { return shared.consumers.is_done() };

@@ -137,7 +137,7 @@ impl Team {
         }
         ensure!(
             values.contains_key(&self.id),
-            "{} other processes have joined this sweep; start all again, with a new --start-at and their number as --split",
+            "{} other processes have joined this sweep; check --split, and restart all with a new --start-at",
             self.size
         );
         position.turn += 1;

@@ -186,8 +186,9 @@ pub(super) fn warnings(run: &RunResult) -> Vec<String> {
     }
     let end_s = measured.warmup_s + measured.throughput.seconds;
     if measured.catch_up.as_ref().is_some_and(|catch_up| catch_up.to_s > end_s) {
-        warnings
-            .push("the consumers caught up only after the producers had stopped, which flatters the catch-up".into());
+        warnings.push(
+            "the consumers caught up only after the producers had stopped, so the catch-up rate is too high".into(),
+        );
     }
     for (id, cause) in measured.cluster.iter().flat_map(|cluster| &cluster.slow_brokers) {
         warnings.push(format!("the controller named broker {id} as slow ({cause}); see `corelog explain`"));

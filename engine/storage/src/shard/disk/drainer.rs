@@ -5,8 +5,9 @@
 //! evenly over time, each with a whole window's batches, and a checkpoint finds the old journal files already drained.
 //! Their segments are flushed in small groups, because the filesystem combines concurrent flushes.
 //!
-//! A drain becomes urgent as the journal moves on while it waits, and as memory or journal files run short. Housekeeping
-//! drains any log that would hold up a checkpoint, so this module is never needed for progress.
+//! A drain becomes urgent as the journal moves on while it waits, and as memory or journal files run short. If the drains
+//! still fall behind, the appends follow them. Otherwise the appends would later stop until a checkpoint has released a
+//! journal file. Test: `checkpoints_of_many_partitions_do_not_stop_the_producers`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -33,6 +34,12 @@ const MAX_KEPT_FILES: u64 = JOURNAL_FILES as u64 - 3;
 
 /// The time after which a drain is urgent in any case. Other shards could otherwise use up the device's window.
 const MAX_PACED_TIME: Duration = Duration::from_secs(1);
+
+/// The share of the drain window that a drain may wait before it is fully urgent, and before the appends wait for it.
+const URGENT_DELAY: f64 = 0.1;
+const LATE_DELAY: f64 = 0.2;
+/// The fewest segments that are flushed together.
+const MIN_FLUSH_GROUP: usize = 16;
 
 /// Decides when each log of a shard is drained, and runs those drains.
 pub(crate) struct Drainer {
@@ -111,6 +118,17 @@ impl Drainer {
         }
     }
 
+    /// Returns true if the drainer can write, but has no drain to start.
+    pub(super) fn needs_work(&self) -> bool {
+        self.due.borrow().is_empty() && self.may_write()
+    }
+
+    /// Drains `logs` next, whatever their size.
+    pub(super) fn drain_early(self: &Rc<Self>, logs: &[SharedLog]) {
+        logs.iter().for_each(|log| self.mark_due(&mut log.borrow_mut()));
+        self.start_due();
+    }
+
     fn log(&self, id: PartitionId) -> Option<SharedLog> {
         self.context.partitions.borrow().get(&id).map(|partition| partition.log.clone())
     }
@@ -134,6 +152,13 @@ impl Drainer {
                 self.mark_due(&mut log);
             }
         }
+        self.start_drains();
+        let delay = self.due.borrow().front().map_or(0.0, |(due_at, _)| self.delay(*due_at));
+        // The end of a running drain repeats this decision.
+        self.store.tails.pace_appends(delay >= LATE_DELAY && self.drains.get() > 0);
+    }
+
+    fn start_drains(self: &Rc<Self>) {
         loop {
             let Some((due_at, id)) = self.due.borrow().front().copied().filter(|_| self.may_write()) else { return };
             let max_drains = 1.0 + self.urgency(due_at).min(1.0) * (self.store.descriptors.drains - 1) as f64;
@@ -161,8 +186,16 @@ impl Drainer {
     /// late, undrained batches accumulate and hold producers back.
     fn may_write(&self) -> bool {
         let is_within_limit = self.store.tails.undrained_total().uncheckpointed() <= self.max_uncheckpointed();
-        let has_space = self.health.accepts_appends() && !self.health.reserve().needs_growth();
-        self.is_started.get() && is_within_limit && has_space
+        self.is_started.get() && is_within_limit && self.has_space()
+    }
+
+    pub(super) fn has_space(&self) -> bool {
+        self.health.accepts_appends() && !self.health.reserve().needs_growth()
+    }
+
+    /// Returns the share of the drain window that has passed since the journal position `due_at`.
+    fn delay(&self, due_at: u64) -> f64 {
+        (self.context.journal.written_bytes() - due_at) as f64 / self.window() as f64
     }
 
     /// Returns the urgency of a drain that became due at the journal position `due_at`; 1 or more allows no delay.
@@ -172,11 +205,11 @@ impl Drainer {
         {
             return 1.0;
         }
-        4.0 * (journal.written_bytes() - due_at) as f64 / self.window() as f64
+        self.delay(due_at) / URGENT_DELAY
     }
 
     async fn run_drain(self: Rc<Self>, log: SharedLog, due_at: u64) {
-        let is_small = log.borrow().undrained_bytes() < DRAIN_BYTES;
+        let (bytes, drained_end) = (log.borrow().undrained_bytes(), log.borrow().drained_end_offset());
         let is_wanted = self.may_write() && !log.borrow().is_broken() && !log.borrow().bypass.is_active();
         let began = self.context.io.now();
         let urgency = || self.urgency(due_at) + self.context.io.now().since(began).div_duration_f64(MAX_PACED_TIME);
@@ -184,12 +217,17 @@ impl Drainer {
         log.borrow_mut().lists.leave(DirtyList::DrainDue);
         if result.is_err() {
             self.health.handle_io_error("writing records from the journal to a segment file", result).await;
-        } else if is_wanted && is_small {
+        } else if is_wanted && bytes < DRAIN_BYTES {
             self.flush_soon(log.borrow().id);
         }
         self.drains.update(|drains| drains - 1);
-        self.store.drained.notify();
+        let has_progress = log.borrow().drained_end_offset() > drained_end;
+        self.store.tails.on_paced_drain(if has_progress { bytes } else { 0 });
         self.start_due();
+        self.store.drained.notify();
+        if has_progress && (self.needs_checkpoint() || self.needs_work() && self.store.tails.is_short_of_memory()) {
+            self.store.housekeeping_due.notify();
+        }
     }
 
     /// Drains `log`. Returns an error that affects the whole shard. One that affects only this log is handled here.
@@ -201,16 +239,23 @@ impl Drainer {
         self.health.handle_log_io_error(log, result)
     }
 
+    /// Forgets the logs that wait for a flush, because a checkpoint begins to flush them.
+    pub(super) fn on_checkpoint_started(&self) {
+        self.unflushed.take();
+    }
+
     fn flush_soon(self: &Rc<Self>, id: PartitionId) {
+        self.unflushed.borrow_mut().push(id);
+        self.start_flushes();
+    }
+
+    fn start_flushes(self: &Rc<Self>) {
         let mut unflushed = self.unflushed.borrow_mut();
-        let group = self.store.descriptors.flushes;
-        // If the flushes fall far behind, the checkpoint does the rest.
-        if unflushed.len() < 16 * group {
-            unflushed.push(id);
-        }
-        if unflushed.len() < group || self.flushes.get() > 0 {
+        let max_group = self.store.descriptors.flushes;
+        if unflushed.len() < MIN_FLUSH_GROUP.min(max_group) || self.flushes.get() > 0 {
             return;
         }
+        let group = unflushed.len().min(max_group);
         for log in unflushed.drain(..group).filter_map(|id| self.log(id)) {
             self.flushes.update(|flushes| flushes + 1);
             self.context.io.spawn(Class::Background, self.clone().run_flush(log));
@@ -218,12 +263,13 @@ impl Drainer {
     }
 
     async fn run_flush(self: Rc<Self>, log: SharedLog) {
-        if self.may_write() {
+        if self.has_space() {
             let result = drain::flush_ahead(&self.context.io, &log, &self.store.open_files).await;
             // After resource exhaustion, the checkpoint repeats the work.
             let _ = self.health.fail_if_fatal("flushing a segment file", result);
         }
         self.flushes.update(|flushes| flushes - 1);
+        self.start_flushes();
         self.store.drained.notify();
     }
 }

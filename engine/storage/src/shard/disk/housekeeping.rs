@@ -134,7 +134,7 @@ impl Housekeeper {
     pub(in crate::shard) fn on_commit_group(&self, file_sequence: u64) {
         self.drainer.start_due();
         let is_new_file = self.committed_file.replace(file_sequence) != file_sequence;
-        let is_short = || self.store.tails.is_short_of_memory() || self.needs_checkpoint_for_memory();
+        let is_short = || self.must_drain_for_memory() || self.needs_checkpoint_for_memory();
         if is_new_file || !self.is_busy.get() && (is_short() || self.needs_checkpoint_for_restart()) {
             self.wake();
         }
@@ -447,10 +447,15 @@ impl Housekeeper {
         }
     }
 
+    /// Returns true if memory is short, and the drainer will not free it by itself.
+    fn must_drain_for_memory(&self) -> bool {
+        self.store.tails.is_short_of_memory() && (self.drainer.needs_work() || !self.drainer.has_space())
+    }
+
     /// Frees memory by writing records to their segments, starting with the logs that have the largest backlog. Records
     /// stay in memory until they are in a segment. Does nothing unless they use too much memory.
     async fn drain_for_memory(self: &Rc<Self>) {
-        if !self.store.tails.is_short_of_memory() {
+        if !self.must_drain_for_memory() {
             return;
         }
         let mut all = self.store.dirty_logs.busy();
@@ -464,6 +469,11 @@ impl Housekeeper {
         });
         let few = few.count();
         all.truncate(few);
+        if self.drainer.has_space() {
+            // A log in the bypass drains itself, and the drainer would only ask for further work.
+            all.retain(|log| !log.borrow().bypass.is_active());
+            return self.drainer.drain_early(&all);
+        }
         let result = self.drain_all(all).await;
         self.health.handle_io_error("writing records from the journal to a segment file", result).await;
     }
@@ -701,6 +711,7 @@ impl Housekeeper {
         let all = checkpoint.needs_snapshot();
         self.due_at.set(None);
         self.journal_bypass.on_checkpoint_started();
+        self.drainer.on_checkpoint_started();
         self.last_started.update(|last_started| last_started + 1);
         let written = self.context.journal.written_bytes();
         let covered_blocks = self.context.journal.arena().unused_oversized();
@@ -748,6 +759,7 @@ impl Housekeeper {
         self.store.dirty_logs.on_checkpoint();
         self.journal_bypass.on_checkpoint();
         self.store.tails.undrained_total().on_checkpoint(drained);
+        self.drainer.start_due();
         self.checkpointed.set(written);
         self.context.journal.arena().free_oversized(&covered_blocks);
         assert!(

@@ -49,6 +49,8 @@ pub(crate) struct Tails {
     /// Appends wait once this reaches [`Tails::max_undrained`].
     undrained: UndrainedTotal,
     max_undrained: usize,
+    /// While the drains are late, a lower limit on the bytes that wait for them.
+    paced_limit: Cell<Option<usize>>,
     /// Two memory reservations: one for batches not yet written to segments, one for the other cached batches.
     reservations: RefCell<[Reservation; 2]>,
     /// The latest answer of the node's pool, and its time.
@@ -71,6 +73,7 @@ impl Tails {
             retained: Cell::default(),
             retained_until: Cell::default(),
             undrained: UndrainedTotal::default(),
+            paced_limit: Cell::default(),
             max_undrained: context.memory_budget.limit(Memory::Undrained),
             reservations: RefCell::new(
                 [Memory::Undrained, Memory::TailCache].map(|class| context.memory_budget.empty_reservation(class)),
@@ -303,7 +306,18 @@ impl Tails {
     /// limit.
     pub(in crate::shard) fn has_memory(&self) -> bool {
         let undrained = self.undrained();
-        undrained < self.current_undrained_limit() || undrained == 0
+        let is_paced = self.paced_limit.get().is_some_and(|limit| self.undrained.waiting() >= limit);
+        undrained < self.current_undrained_limit() && !is_paced || undrained == 0
+    }
+
+    /// While `is_late`, keeps the undrained bytes from growing. The caller must notify the waiting appends.
+    pub(super) fn pace_appends(&self, is_late: bool) {
+        self.paced_limit.update(|limit| is_late.then(|| limit.unwrap_or(self.undrained.waiting())));
+    }
+
+    /// Keeps a quarter of a drain's `bytes` from the appends, so that late drains catch up.
+    pub(super) fn on_paced_drain(&self, bytes: usize) {
+        self.paced_limit.update(|limit| limit.map(|limit| limit.saturating_sub(bytes / 4)));
     }
 
     /// Returns how congested the queue of `log` for direct writes is.

@@ -574,6 +574,8 @@ pub struct DiskStats {
     pub durable_writes: Counter,
     /// Bytes of the durable writes.
     pub durable_bytes: Counter,
+    /// The part of those bytes that went to a journal.
+    pub journal_bytes: Counter,
     /// The sum of the durations of the durable writes, in nanoseconds.
     pub durable_ns: Counter,
     /// The sum of the squares of those durations, in square microseconds. It wraps around.
@@ -589,6 +591,8 @@ pub struct DiskStats {
     pub window_bytes: Gauge,
     /// On the first shard that uses the device, the durable writes per second at which it limits the broker, or 0.
     pub iops_limit: Gauge,
+    /// On the same shard, the bytes per second at which the device limits the broker by writing records twice, or 0.
+    pub writing_twice_limit: Gauge,
     /// The other operations, by [`DiskWork`].
     pub work: [DiskWorkStats; DiskWork::ALL.len()],
 }

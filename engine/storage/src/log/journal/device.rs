@@ -3,18 +3,21 @@
 //! A shard measures its *durable writes*, for which producers wait, and publishes their sums every few milliseconds.
 //! `estimate` turns them into the one estimate of the device's speed. Two state machines without I/O build on it:
 //! `bypass` decides whether batches may bypass the journal, and `window` how much background work the device can take.
-//! `scheduler` divides that window, and `background` performs the operations.
+//! `scheduler` divides that window, and `background` performs the operations. `unflushed` limits the queue that relaxed
+//! partitions may build.
 
 mod background;
 mod bypass;
 pub mod estimate;
+pub(crate) mod recent;
 mod scheduler;
+mod unflushed;
 mod window;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicIsize, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
@@ -27,6 +30,7 @@ use engine_runtime::stats::DiskStats;
 use engine_runtime::stats::health::NEGLIGIBLE_DELAY;
 use estimate::{Estimate, Estimator, Observations, Unloaded};
 use scheduler::Scheduler;
+use unflushed::{BudgetControl, LocalBudget};
 use window::Samples;
 
 /// The usual interval at which a shard publishes its writes, which takes a lock.
@@ -51,6 +55,7 @@ struct SharedState {
     unloaded: Estimator,
     bypass: BypassControl,
     scheduler: Scheduler,
+    budget: BudgetControl,
 }
 
 #[derive(Default)]
@@ -60,6 +65,8 @@ struct SharedDevice {
     idle_since: AtomicU64,
     /// The time up to which overdue writes have been counted.
     overdue_until: AtomicU64,
+    /// The unflushed bytes of relaxed partitions that the shards have published.
+    unflushed_bytes: AtomicIsize,
 }
 
 /// The devices of a node, by filesystem id.
@@ -115,6 +122,8 @@ struct LocalState {
     /// The slowdown above which a durable write counts as slow, as of `published_at`.
     max_slowdown: Cell<f64>,
     allows_bypass_until: Cell<Instant>,
+    admits_small_backlogs: Cell<bool>,
+    budget: LocalBudget,
     /// The number of [`SmallWritePermit`]s.
     small_writes: Cell<usize>,
     /// The writers that wait for such a permit, oldest first.
@@ -164,6 +173,11 @@ impl Device {
         self.0.min_load_percent == 0 || now < self.0.allows_bypass_until.get()
     }
 
+    /// Returns true if logs with little data waiting may bypass the journals too.
+    pub(crate) fn admits_small_backlogs(&self) -> bool {
+        self.0.admits_small_backlogs.get()
+    }
+
     /// Returns this shard's estimate of the writes of `kind`.
     pub(crate) fn estimate(&self, kind: DurableWrite) -> Estimate {
         self.0.estimates.borrow()[kind as usize]
@@ -210,6 +224,9 @@ impl Device {
 
         let stats = &self.0.stats;
         stats.written_bytes.add(bytes as u64);
+        if matches!(kind, DurableWrite::Journal) {
+            stats.journal_bytes.add(bytes as u64);
+        }
         stats.durable_writes.add(1);
         stats.durable_bytes.add(bytes as u64);
         stats.durable_ns.add(duration.as_nanos() as u64);
@@ -225,6 +242,7 @@ impl Device {
         let (totals, samples, observations) = &mut *self.0.unpublished.borrow_mut();
         totals.add_durable_write(bytes, seconds, unloaded_seconds);
         samples.add(slowdown, is_undisturbed, self.0.max_slowdown.get());
+        samples.bytes_in_flight += scheduler::average_in_flight(bytes, duration);
         observations.add(kind, measured, slowdown, is_undisturbed);
         // A probe of the window waits for the first undisturbed write.
         // Test: `compaction_gives_way_to_producers_unless_it_would_fall_behind_them`.
@@ -243,12 +261,16 @@ impl Device {
             }
             if let Ok(trip) = Duration::try_from_secs_f64(unloaded[DurableWrite::Journal as usize].per_write) {
                 shared.scheduler.window.trip = trip;
+                shared.bypass.trip = Some(trip);
             }
-            shared.scheduler.window.on_durable_writes(now, samples);
+            let trip = shared.scheduler.window.trip;
+            shared.scheduler.on_durable_writes(now, samples);
+            self.0.budget.bytes.set(shared.budget.update(now, totals.appended_bytes, trip));
             self.0.max_slowdown.set(shared.scheduler.window.max_slowdown());
             shared.bypass.add(totals);
             let is_allowed = shared.bypass.decide(now, f64::from(self.0.min_load_percent) / 100.0);
             self.0.allows_bypass_until.set(if is_allowed { now + DECISION_LIFETIME } else { now });
+            self.0.admits_small_backlogs.set(shared.bypass.admits_small_backlogs());
         });
     }
 

@@ -28,6 +28,8 @@ use crate::shard::partition::early_acks::WINDOW_TIME;
 /// How long the default policy treats a log as busy after it last had enough data waiting.
 /// Test: `a_steady_load_that_needs_the_bypass_stays_in_it`.
 const HOLD_TIME: Duration = Duration::from_secs(5);
+/// Divides the backlog from which a log is busy, while its device admits small backlogs.
+const SMALL_BACKLOG_DIVISOR: usize = 8;
 /// Like [`HOLD_TIME`], after a batch that [`BypassPolicy::MinBatch`] selects.
 const MIN_BATCH_HOLD_TIME: Duration = Duration::from_millis(20);
 /// The bytes of extents that a node's shards together may leave without a checkpoint for any time.
@@ -53,7 +55,7 @@ pub enum BypassPolicy {
     /// Busy partitions bypass the journal while the journal's device is short of bandwidth.
     UnderLoad {
         /// A partition is busy from this many bytes waiting for a flush, averaged over its recent appends. It stays busy
-        /// down to half of that.
+        /// down to half of that. A device with IOPS to spare lowers both.
         min_backlog_bytes: usize,
         /// The load from which a device tries the bypass, in percent of the usual thresholds. With 0, the bypass is
         /// always allowed.
@@ -127,11 +129,15 @@ impl JournalBypass {
     /// If the batch should bypass the journal, opens the log's queue and spawns a task that writes it.
     pub(in crate::shard) fn route(self: &Rc<Self>, log: &SharedLog, state: &mut Log, size: usize) {
         let now = self.context.io.coarse_now();
+        let device = self.context.journal.device();
+        device.on_append(size);
         match self.policy {
             BypassPolicy::MinBatch(min_bytes) if size >= min_bytes => {
                 state.bypass.wanted_until = now + MIN_BATCH_HOLD_TIME;
             }
             BypassPolicy::UnderLoad { min_backlog_bytes, .. } => {
+                let min_backlog_bytes =
+                    min_backlog_bytes / if device.admits_small_backlogs() { SMALL_BACKLOG_DIVISOR } else { 1 };
                 // Tests: `many_partitions_are_written_twice_with_few_and_evenly_spread_flushes` for the threshold, and
                 // `a_steady_load_that_needs_the_bypass_stays_in_it` for its half.
                 let threshold = if now < state.bypass.wanted_until { min_backlog_bytes / 2 } else { min_backlog_bytes };
@@ -140,12 +146,11 @@ impl JournalBypass {
                 // the journal, because the logs in the bypass hold its producers back.
                 // Test: `small_batches_for_many_partitions_use_most_of_the_bandwidth`.
                 if state.config().is_relaxed {
-                    backlog = backlog.max(state.bypass.add_recent(now, size, WINDOW_TIME));
+                    backlog = backlog.max(state.bypass.recent.add(now, size as f64, WINDOW_TIME) as usize);
                 }
                 if backlog >= threshold {
                     state.bypass.wanted_until = now + HOLD_TIME;
                 }
-                self.context.journal.device().on_append(size);
             }
             BypassPolicy::Off | BypassPolicy::MinBatch(_) => {}
         }

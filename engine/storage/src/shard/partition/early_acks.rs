@@ -2,7 +2,8 @@
 //!
 //! With `acks=all`, a batch needs the receipts of the followers (relaxed E2). Every batch must also lie within the
 //! *window*, which limits what a crash can lose. A batch outside the window waits until the flushes have moved the
-//! window, so a slow disk slows the producers down.
+//! window, so a slow disk slows the producers down. The batches of a busy partition also wait while all relaxed
+//! partitions of the journal's device together exceed its budget of unflushed bytes.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,12 +12,15 @@ use engine_runtime::io::{Instant, Io};
 
 use super::Partition;
 use super::replica_state::view;
+use crate::log::journal::device::Device;
 
 /// The window is closed while an unflushed record is older than this. With a shorter time, fewer logs could collect
 /// enough bytes to bypass the journal. From 250 ms, a saturated follower would get no trial.
 pub(in crate::shard) const WINDOW_TIME: Duration = Duration::from_millis(200);
 /// The most bytes between the flushed end of a partition and the end of an acknowledged batch.
 const WINDOW_BYTES: usize = 4 << 20;
+/// A partition with fewer unflushed bytes never waits for the device's budget.
+const QUIET_BYTES: usize = 64 << 10;
 /// A [`Span`] covers at most about one part in this many of the window. The window can close that much too early.
 const SPANS_PER_WINDOW: u32 = 16;
 
@@ -59,14 +63,23 @@ impl Window {
         }
     }
 
+    fn unflushed(&self, flushed_end: i64) -> impl Iterator<Item = &Span> {
+        self.spans.range(self.spans.partition_point(|span| span.end <= flushed_end)..)
+    }
+
+    /// Returns the bytes above `flushed_end`, or 0 if they are too old. A stalled log must not use up the budget.
+    fn moving_bytes(&self, now: Instant, flushed_end: i64) -> usize {
+        let is_moving = |span: &&Span| flushed_end >= self.start && now.since(span.since) < WINDOW_TIME;
+        self.unflushed(flushed_end).take_while(is_moving).map(|span| span.bytes).sum()
+    }
+
     /// Returns the offset up to which batches may be acknowledged, if the records below `flushed_end` are safe.
     fn end(&self, now: Instant, flushed_end: i64) -> i64 {
         if planted!(WindowIgnored) {
             return i64::MAX;
         }
-        let unflushed = self.spans.range(self.spans.partition_point(|span| span.end <= flushed_end)..);
         let mut bytes = 0;
-        let within = unflushed.take_while(|span| {
+        let within = self.unflushed(flushed_end).take_while(|span| {
             bytes += span.bytes;
             flushed_end >= self.start && now.since(span.since) < WINDOW_TIME && bytes <= WINDOW_BYTES
         });
@@ -77,6 +90,7 @@ impl Window {
 /// The window of a relaxed partition's leader, and what it has acknowledged above the high watermark.
 pub(super) struct EarlyAcks {
     io: Io,
+    device: Device,
     window: Window,
     /// The end offset of the last batch that was acknowledged early.
     acknowledged_end: i64,
@@ -85,6 +99,8 @@ pub(super) struct EarlyAcks {
     promised_end: i64,
     /// This partition's part of the gauge `acknowledged_not_durable`.
     counted_records: i64,
+    /// This partition's part of the device's unflushed bytes.
+    counted_bytes: usize,
 }
 
 impl EarlyAcks {
@@ -95,11 +111,16 @@ impl EarlyAcks {
     fn count(&mut self, records: i64) {
         self.io.stats().acknowledged_not_durable.add(records - std::mem::replace(&mut self.counted_records, records));
     }
+
+    fn count_bytes(&mut self, bytes: usize) {
+        self.device.add_unflushed(bytes as isize - std::mem::replace(&mut self.counted_bytes, bytes) as isize);
+    }
 }
 
 impl Drop for EarlyAcks {
     fn drop(&mut self) {
         self.count(0);
+        self.count_bytes(0);
     }
 }
 
@@ -112,14 +133,22 @@ impl Partition {
     /// Adds the batch of `bytes` that was just appended at the offset `start`, if the partition is relaxed. Ignores the
     /// retry of a stored batch, after which the log still ends at `start`.
     #[inline]
-    pub(in crate::shard) fn add_to_window(&mut self, io: &Io, start: i64, bytes: usize) {
+    pub(in crate::shard) fn add_to_window(&mut self, io: &Io, device: &Device, start: i64, bytes: usize) {
         let end = self.log.borrow().log_end_offset();
         if !self.is_relaxed() || end == start {
             return;
         }
         let early_acks = self.role.early_acks.get_or_insert_with(|| {
             let window = Window { start, spans: VecDeque::new() };
-            Box::new(EarlyAcks { io: io.clone(), window, acknowledged_end: 0, promised_end: 0, counted_records: 0 })
+            Box::new(EarlyAcks {
+                io: io.clone(),
+                device: device.clone(),
+                window,
+                acknowledged_end: 0,
+                promised_end: 0,
+                counted_records: 0,
+                counted_bytes: 0,
+            })
         });
         early_acks.window.add(io.coarse_now(), end, bytes);
     }
@@ -135,8 +164,12 @@ impl Partition {
             self.role.early_acks = None;
             return;
         }
-        if log.config().is_relaxed {
-            let now = early_acks.io.coarse_now();
+        let now = early_acks.io.coarse_now();
+        // Only the sweep of a watched partition notices that its log has stalled.
+        let is_watched = self.role.waiters.is_watched();
+        let bytes = if is_watched { early_acks.window.moving_bytes(now, log.durable_end_offset()) } else { 0 };
+        early_acks.count_bytes(bytes);
+        if log.config().is_relaxed && (bytes < QUIET_BYTES || !early_acks.device.is_over_budget()) {
             let replica = self.replicated.as_ref().map(|it| it.replica());
             let received_end = || replica.map_or(i64::MAX, |it| it.acknowledged_end(view(&log)));
             let window = &early_acks.window;
@@ -150,6 +183,16 @@ impl Partition {
             early_acks.promised_end = early_acks.promised_end.max(promised.unwrap_or(0));
         }
         early_acks.count((early_acks.acknowledged_end - high_watermark).max(0));
+    }
+
+    /// Like [`CommitWaiters::expire`](super::waiters::CommitWaiters::expire), but the periodic calls also continue while
+    /// the partition counts against the device's budget.
+    pub(in crate::shard) fn sweep_waiters(&mut self, now: Instant) -> bool {
+        self.acknowledge_early();
+        if self.role.early_acks.as_ref().is_some_and(|it| it.counted_bytes > 0) {
+            self.role.waiters.watch();
+        }
+        self.role.waiters.expire(now)
     }
 
     /// Returns the end offset of the acknowledged records that their producers expect to be visible, if the high

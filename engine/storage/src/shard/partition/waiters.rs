@@ -102,6 +102,10 @@ impl CommitWaiters {
         !std::mem::replace(&mut self.is_watched, true)
     }
 
+    pub(super) fn is_watched(&self) -> bool {
+        self.is_watched
+    }
+
     /// Frees the queues if they are empty and no periodic call of `expire` will do so. Transaction markers start no
     /// such calls, because they have no deadline.
     pub(in crate::shard) fn release_if_unwatched(&mut self) {

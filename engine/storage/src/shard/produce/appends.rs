@@ -182,7 +182,7 @@ impl Shard {
             if let Some(replicated) = partition.replicated.as_mut().filter(|_| acks == 1) {
                 replicated.acknowledged.add(result.base_offset..*end, partition.log.borrow().committed_end());
             }
-            partition.add_to_window(&self.context.io, end_before, size);
+            partition.add_to_window(&self.context.io, self.context.journal.device(), end_before, size);
             partition.data_dir().consume_quota(size);
             partition.traffic.add(self.context.io.coarse_now(), size);
             self.records_appended(partition);

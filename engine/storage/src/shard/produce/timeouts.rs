@@ -29,11 +29,11 @@ impl CommitTimeouts {
 
     /// Completes `waiter` when `partition` reaches `target`, or at the waiter's deadline.
     pub(super) fn wait(&self, partition: &mut Partition, target: CommitTarget, waiter: Waiter) {
-        partition.wait_committed(target, waiter);
         if partition.waiters().watch() {
             self.watched.borrow_mut().push(target.id);
             self.added.notify();
         }
+        partition.wait_committed(target, waiter);
     }
 
     /// Returns the most batches that wait in one partition. At least as many requests are waiting.
@@ -52,7 +52,7 @@ impl CommitTimeouts {
             for index in (0..watched).rev() {
                 yield_budget.spend(1).await;
                 let (mut watched, mut partitions) = (self.watched.borrow_mut(), self.context.partitions.borrow_mut());
-                if !partitions.get_mut(&watched[index]).is_some_and(|partition| partition.waiters().expire(now)) {
+                if !partitions.get_mut(&watched[index]).is_some_and(|partition| partition.sweep_waiters(now)) {
                     watched.swap_remove(index);
                 }
             }

@@ -55,7 +55,7 @@ impl Device {
         let turn = Turn { device: self, io, ticket: self.lock().scheduler.submit(work, bytes) };
         let has_started = |now: Instant| {
             let is_urgent = work == DiskWork::Urgent || is_urgent.is_some_and(|is_urgent| is_urgent());
-            self.update(now, |shared| is_urgent.then(|| shared.scheduler.start(now, turn.ticket)));
+            self.update(now, |shared| is_urgent.then(|| shared.scheduler.start_urgent(now, turn.ticket)));
             !self.lock().scheduler.is_waiting(turn.ticket)
         };
         let stats = &self.0.stats.work[work as usize];
@@ -85,8 +85,8 @@ impl Device {
         !self.lock().scheduler.has_waiting(work)
     }
 
-    fn operation_bytes(&self, now: Instant) -> usize {
-        self.lock().scheduler.window.operation_bytes(now)
+    fn operation_bytes(&self, now: Instant, work: DiskWork) -> usize {
+        self.lock().scheduler.operation_bytes(now, work)
     }
 
     /// Reads like [`File::read_skipping_bad_blocks`]. If the read is too large for the window, its pieces run
@@ -106,7 +106,7 @@ impl Device {
             let _turn = self.wait_for_turn(io, work, len, None).await;
             file.read_skipping_bad_blocks(io, position + start as u64, len).await.map(|(bytes, _)| bytes)
         };
-        let operation_bytes = if work == DiskWork::Urgent { len } else { self.operation_bytes(io.now()) };
+        let operation_bytes = if work == DiskWork::Urgent { len } else { self.operation_bytes(io.now(), work) };
         if piece_len(len, operation_bytes) == len {
             return read(0, len).await;
         }
@@ -153,7 +153,7 @@ impl<'a> BackgroundWrite<'a> {
 
     /// Returns the best size of the next write: a multiple of the block size, up to [`SEGMENT_WRITE_BYTES`].
     pub(crate) fn operation_bytes(&self) -> usize {
-        let usual = self.device.operation_bytes(self.io.now());
+        let usual = self.device.operation_bytes(self.io.now(), self.work);
         let extra = (SEGMENT_WRITE_BYTES - usual) as f64 * (self.urgency)().clamp(0.0, 1.0).powi(3);
         round_down(usual + extra as usize)
     }
@@ -194,7 +194,7 @@ mod tests {
             let content = Vec::from_iter((0..600 * BLOCK).map(|at| (at / 4_001) as u8));
             io.sleep(Duration::from_secs(1)).await;
             device.on_durable_write(DurableWrite::Journal, Instant(0), io.now(), BLOCK);
-            assert!(device.operation_bytes(io.now()) < DISK_READ_BYTES);
+            assert!(device.operation_bytes(io.now(), DiskWork::Read) < DISK_READ_BYTES);
             let write = BackgroundWrite::new(&io, &device, DiskWork::Move);
             write.write(&file, 0, Buffer::copy_of(&content).freeze()).await.expect("no such faults");
             let end = content.len() - 100;

@@ -10,6 +10,9 @@
 //! 3. A stall that ends during the trial also looks like a gain. The bypass therefore ends after a few seconds, unless
 //!    the device has never shown the bandwidth to write the present load twice, or the gain holds under congestion.
 //!
+//! On a device with IOPS to spare, a trial also admits logs with small backlogs. Such a trial costs more, because every
+//! log must first be drained and flushed. After it has failed, the next trials are for large backlogs only.
+//!
 //! Each rule names a test that fails without it, in this file or in `engine/tests/node`.
 
 use std::collections::VecDeque;
@@ -18,7 +21,7 @@ use std::time::Duration;
 
 use engine_runtime::io::Instant;
 
-use super::estimate::{CONGESTED_SLOWDOWN, MIN_LONG_TRANSFER_BYTES};
+use super::estimate::{CONGESTED_SLOWDOWN, MIN_LONG_TRANSFER_BYTES, has_iops_to_spare};
 
 /// The shortest period over which the writes are summed.
 const PERIOD: Duration = Duration::from_millis(100);
@@ -50,6 +53,11 @@ const MAX_UNCONGESTED_TIME: Duration = Duration::from_secs(60);
 /// Test: `failed_trials_become_rare_and_are_forgotten`, which also covers the next constant.
 const MIN_BACKOFF: Duration = Duration::from_secs(4);
 const MAX_DOUBLINGS: u32 = 5;
+/// The delay after the first failed trial with small backlogs. It doubles as often.
+/// Test: `failed_trials_with_small_backlogs_are_rarer`.
+const MIN_SMALL_BACKOFF: Duration = Duration::from_secs(30);
+/// The durable writes in flight from which such a trial begins. A busy CPU alone can delay fewer writes.
+const MIN_SMALL_QUEUE_DEPTH: f64 = 5.0;
 /// The time without congestion after which failed trials are forgotten.
 const BACKOFF_RESET_TIME: Duration = Duration::from_secs(8);
 
@@ -134,6 +142,12 @@ pub(super) struct BypassControl {
     needed_rate: f64,
     failed_trials: u32,
     next_trial_at: Instant,
+    /// The time of the fastest durable write, once it is known.
+    pub trip: Option<Duration>,
+    /// True if the last trial has admitted logs with small backlogs.
+    admits_small_backlogs: bool,
+    failed_small_trials: u32,
+    next_small_trial_at: Instant,
 }
 
 impl BypassControl {
@@ -169,6 +183,11 @@ impl BypassControl {
         self.phase != Phase::Journal
     }
 
+    /// Returns true if logs with small backlogs may bypass the journal now.
+    pub(super) fn admits_small_backlogs(&self) -> bool {
+        self.admits_small_backlogs && self.phase != Phase::Journal
+    }
+
     fn close_period(&mut self, now: Instant, scale: f64) {
         let seconds = now.since(std::mem::replace(&mut self.period_start, now)).as_secs_f64();
         let mut period = Totals { seconds, ..std::mem::take(&mut self.period) };
@@ -201,6 +220,9 @@ impl BypassControl {
                     return Phase::Journal;
                 }
                 self.recent.clear();
+                self.admits_small_backlogs = now >= self.next_small_trial_at
+                    && recent.busy_seconds >= MIN_SMALL_QUEUE_DEPTH * recent.seconds
+                    && self.trip.is_some_and(|trip| has_iops_to_spare(self.best_rate, trip));
                 // The appends exceed half of the writes for as long as the drains fall behind.
                 // Test: `a_trial_passes_although_the_drains_have_fallen_behind`.
                 Phase::Trial { began: now, journal_rate: recent.append_rate().min(recent.write_rate() / 2.0) }
@@ -210,6 +232,7 @@ impl BypassControl {
                 let is_draining = 2 * recent.background_bytes >= recent.durable_bytes;
                 if is_better && recent.bypassed_bytes > 0 {
                     self.failed_trials = 0;
+                    self.failed_small_trials *= u32::from(!self.admits_small_backlogs);
                     return Phase::Bypass { until: now + PROVEN_TIME, journal_rate };
                 }
                 if now.since(began) < if is_draining { MAX_TRIAL_TIME } else { TRIAL_TIME } {
@@ -220,6 +243,11 @@ impl BypassControl {
                 if recent.bypassed_bytes > 0 {
                     self.next_trial_at = now + MIN_BACKOFF * (1 << self.failed_trials.min(MAX_DOUBLINGS));
                     self.failed_trials += 1;
+                    if self.admits_small_backlogs {
+                        let doublings = self.failed_small_trials.min(MAX_DOUBLINGS);
+                        self.next_small_trial_at = now + MIN_SMALL_BACKOFF * (1 << doublings);
+                        self.failed_small_trials += 1;
+                    }
                 }
                 self.recent.clear();
                 Phase::Journal
@@ -346,6 +374,16 @@ mod tests {
         assert!(disk.run(300, 1 << 20, (50, 10.0), (20, 10.0)) <= 9.0);
         disk.run(10, 1 << 20, (20, 1.0), (20, 1.0));
         assert!(disk.run(10, 1 << 20, (50, 10.0), (100, 5.0)) >= 9.0);
+    }
+
+    #[test]
+    fn failed_trials_with_small_backlogs_are_rarer() {
+        for (trip_us, depth, expected_trials) in [(100, 10.0, 3), (1_000, 10.0, 0), (100, 4.0, 0)] {
+            let mut disk = Disk::new();
+            disk.control.trip = Some(Duration::from_micros(trip_us));
+            assert!(disk.run(200, 1 << 20, (50, depth), (20, depth)) >= 11.0);
+            assert_eq!(disk.control.failed_small_trials, expected_trials);
+        }
     }
 
     #[test]

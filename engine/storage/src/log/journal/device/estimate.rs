@@ -25,7 +25,7 @@ use super::DurableWrite;
 pub const QUEUED_SLOWDOWN: f64 = 2.0;
 /// The slowdown from which a device is *congested*. A device that shares its time evenly reaches it at two thirds of
 /// its bandwidth.
-pub(super) const CONGESTED_SLOWDOWN: f64 = 3.0;
+pub const CONGESTED_SLOWDOWN: f64 = 3.0;
 /// The size from which the transfer is a notable part of the time of a write. Bandwidth limits such writes, and IOPS
 /// limit smaller ones.
 pub const MIN_LONG_TRANSFER_BYTES: usize = 32 << 10;
@@ -38,6 +38,13 @@ const PERIOD: Duration = Duration::from_secs(10);
 const MIN_UNDISTURBED_WRITES: u64 = 16;
 /// The most durable writes that may be in flight on average in such a period.
 const MAX_WRITES_IN_FLIGHT: f64 = 0.5;
+
+/// Returns true if small direct writes may gain on a device with this bandwidth and this time of a durable write. That
+/// needs trips that take no longer than the transfer of a few small batches.
+/// Test: `small_batches_bypass_the_journal_only_where_the_disk_has_the_iops`.
+pub fn has_iops_to_spare(bytes_per_second: f64, trip: Duration) -> bool {
+    bytes_per_second * trip.as_secs_f64() <= f64::from(80 << 10)
+}
 
 /// The lowest time of any of some writes, and the lowest time per byte, in seconds.
 #[derive(Debug, Clone, Copy)]

@@ -7,6 +7,9 @@
 //! - A class with nothing in flight starts one operation even if the window is full. That is its minimum share, so no
 //!   class starves. Maintenance first lets [`READS_PER_MAINTENANCE`] waiting reads end, so that consumers gain on their
 //!   logs.
+//! - Reads may have as many bytes in flight as the writes that the window does not hold back: the durable writes and the
+//!   urgent drains. Consumers thus keep up with producers that saturate the device, and no append waits for a read.
+//!   Test: `a_backlog_reader_keeps_up_with_saturating_producers`.
 //! - An operation that has been in flight for [`MAX_COUNTED_TIME`] no longer counts, so one hung file stops no other.
 //!
 //! Tests: `each_class_has_one_operation_and_drains_get_the_rest_first` and
@@ -19,13 +22,21 @@ use std::time::Duration;
 use engine_runtime::io::Instant;
 use engine_runtime::stats::DiskWork;
 
-use super::window::Window;
+use super::recent::RecentSum;
+use super::window::{self, Samples, Window};
 
 /// The least bytes that an operation counts as, for the device's limit on operations per second.
 /// Test: `small_operations_have_a_minimum_cost`.
 const MIN_COST_BYTES: usize = 64 << 10;
 const MAX_COUNTED_TIME: Duration = Duration::from_secs(1);
 const READS_PER_MAINTENANCE: u8 = 3;
+/// The time over which the bytes of the writes in flight are averaged.
+const SHARE_PERIOD: Duration = Duration::from_millis(500);
+
+/// Returns what a write of `bytes` that has taken `duration` adds to the average of the bytes in flight.
+pub(super) fn average_in_flight(bytes: usize, duration: Duration) -> f64 {
+    bytes as f64 * duration.min(SHARE_PERIOD).div_duration_f64(SHARE_PERIOD)
+}
 
 /// Identifies an operation. The tickets of one class are ordered by arrival.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,15 +45,24 @@ pub(super) struct Ticket {
     number: u64,
 }
 
+struct Running {
+    cost: usize,
+    began: Instant,
+    /// True if the operation has not waited for its turn.
+    is_urgent: bool,
+}
+
 #[derive(Default)]
 pub(super) struct Scheduler {
     pub window: Window,
     /// The cost of each waiting operation, and the task to wake when it starts.
     waiting: BTreeMap<Ticket, (usize, Option<Waker>)>,
-    /// The cost and the start of each operation that counts as in flight.
-    running: BTreeMap<Ticket, (usize, Instant)>,
-    /// The sum of those costs for each class.
+    /// The operations that count as in flight.
+    running: BTreeMap<Ticket, Running>,
+    /// The sum of their costs for each class.
     in_flight: [usize; DiskWork::ALL.len()],
+    /// The average bytes in flight of the durable writes and the urgent drains.
+    writes_in_flight: RecentSum,
     /// For each class, the reads that must end before its next operation, as long as reads are waiting.
     owed_reads: [u8; DiskWork::ALL.len()],
     next_number: u64,
@@ -69,21 +89,28 @@ impl Scheduler {
     }
 
     /// Starts an operation whatever the window, if it is still waiting. It then counts like any other.
-    pub(super) fn start(&mut self, now: Instant, ticket: Ticket) -> Option<Waker> {
+    pub(super) fn start_urgent(&mut self, now: Instant, ticket: Ticket) -> Option<Waker> {
+        self.start(now, ticket, true)
+    }
+
+    fn start(&mut self, now: Instant, ticket: Ticket, is_urgent: bool) -> Option<Waker> {
         let (cost, waker) = self.waiting.remove(&ticket)?;
         self.in_flight[ticket.work as usize] += cost;
         if matches!(ticket.work, DiskWork::Compaction | DiskWork::Move | DiskWork::Scrub) {
             self.owed_reads[ticket.work as usize] = READS_PER_MAINTENANCE;
         }
-        self.running.insert(ticket, (cost, now));
+        self.running.insert(ticket, Running { cost, began: now, is_urgent });
         waker
     }
 
     /// Removes an operation that has completed or has been abandoned.
     pub(super) fn finish(&mut self, now: Instant, ticket: Ticket) {
         self.waiting.remove(&ticket);
-        if let Some((cost, began)) = self.running.remove(&ticket) {
+        if let Some(Running { cost, began, is_urgent }) = self.running.remove(&ticket) {
             self.in_flight[ticket.work as usize] -= cost;
+            if is_urgent && ticket.work == DiskWork::Drain {
+                self.writes_in_flight.add(now, average_in_flight(cost, now.since(began)), SHARE_PERIOD);
+            }
             if ticket.work == DiskWork::Read {
                 self.owed_reads = self.owed_reads.map(|reads| reads.saturating_sub(1));
             }
@@ -92,17 +119,33 @@ impl Scheduler {
         }
     }
 
+    /// Records `samples`, which must have at least one write.
+    pub(super) fn on_durable_writes(&mut self, now: Instant, samples: Samples) {
+        self.writes_in_flight.add(now, samples.bytes_in_flight, SHARE_PERIOD);
+        self.window.on_durable_writes(now, samples);
+    }
+
+    /// Returns the bytes that `work` may have in flight even if the window is full.
+    fn min_share(&self, now: Instant, work: DiskWork) -> usize {
+        if work == DiskWork::Read { self.writes_in_flight.get(now, SHARE_PERIOD) as usize } else { 0 }
+    }
+
+    /// Returns the size to which the operations of `work` should be cut: a multiple of the block size.
+    pub(super) fn operation_bytes(&self, now: Instant, work: DiskWork) -> usize {
+        window::operation_bytes(self.window.bytes(now).max(self.min_share(now, work)))
+    }
+
     /// Starts the operations whose turn has come, and returns their wakers. Call this after every change, and regularly
     /// while an operation waits.
     pub(super) fn dispatch(&mut self, now: Instant) -> Vec<Waker> {
         if now >= self.next_expiry {
             self.next_expiry = now + MAX_COUNTED_TIME / 10;
-            let hung = self.running.iter().filter(|(_, (_, began))| now.since(*began) >= MAX_COUNTED_TIME);
+            let hung = self.running.iter().filter(|(_, running)| now.since(running.began) >= MAX_COUNTED_TIME);
             Vec::from_iter(hung.map(|(ticket, _)| *ticket)).into_iter().for_each(|ticket| self.finish(now, ticket));
         }
         let mut started = Vec::new();
         while let Some(ticket) = self.select(now) {
-            started.extend(self.start(now, ticket));
+            started.extend(self.start(now, ticket, false));
         }
         started
     }
@@ -113,11 +156,12 @@ impl Scheduler {
         }
         let first_of = |work| self.waiting.range(Ticket { work, number: 0 }..=Ticket { work, number: u64::MAX }).next();
         let in_flight = |ticket: &Ticket| self.in_flight[ticket.work as usize];
-        let rank = |ticket: &Ticket| (in_flight(ticket) > 0, ticket.work != DiskWork::Drain, in_flight(ticket));
+        let is_beyond_share = |ticket: &Ticket| in_flight(ticket) > self.min_share(now, ticket.work);
+        let rank = |ticket: &Ticket| (is_beyond_share(ticket), ticket.work != DiskWork::Drain, in_flight(ticket));
         let is_due = |work: &DiskWork| self.owed_reads[*work as usize] == 0 || !self.has_waiting(DiskWork::Read);
         let (ticket, (cost, _)) =
             DiskWork::ALL.into_iter().filter(is_due).filter_map(first_of).min_by_key(|(ticket, _)| rank(ticket))?;
-        if in_flight(ticket) == 0 || self.in_flight.iter().sum::<usize>() + cost <= self.window.bytes(now) {
+        if !is_beyond_share(ticket) || self.in_flight.iter().sum::<usize>() + cost <= self.window.bytes(now) {
             return Some(*ticket);
         }
         self.window.on_full();

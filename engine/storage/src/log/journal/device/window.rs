@@ -49,6 +49,11 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// The longest that a probe holds work back.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(50);
 
+/// Returns the size to which operations are cut if `bytes` may be in flight: a multiple of the block size.
+pub(super) fn operation_bytes(bytes: usize) -> usize {
+    round_down((bytes / 4).clamp(MIN_OPERATION_BYTES, SEGMENT_WRITE_BYTES))
+}
+
 /// Sums over some durable writes.
 #[derive(Debug, Default, Clone, Copy)]
 pub(super) struct Samples {
@@ -57,6 +62,8 @@ pub(super) struct Samples {
     slowdowns: f64,
     undisturbed_writes: u32,
     undisturbed_slowdowns: f64,
+    /// The sum of their [`average_in_flight`](super::scheduler::average_in_flight).
+    pub bytes_in_flight: f64,
 }
 
 impl Samples {
@@ -114,11 +121,6 @@ impl Window {
     /// Returns the bytes that may be in flight.
     pub(super) fn bytes(&self, now: Instant) -> usize {
         if now < self.producers_until { self.busy_bytes } else { self.idle_bytes }
-    }
-
-    /// Returns the size to which operations should be cut: a multiple of the block size.
-    pub(super) fn operation_bytes(&self, now: Instant) -> usize {
-        round_down((self.bytes(now) / 4).clamp(MIN_OPERATION_BYTES, SEGMENT_WRITE_BYTES))
     }
 
     /// Returns true if no operation should start.

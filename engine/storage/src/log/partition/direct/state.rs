@@ -1,12 +1,12 @@
 //! One log's state for the journal bypass. This module does no I/O.
 
 use std::ops::Range;
-use std::time::Duration;
 
 use engine_runtime::io::Instant;
 use engine_runtime::io::buffer::arena::{Arena, BlockId};
 
 use super::queue::{BypassQueue, QueueLevel};
+use crate::log::journal::device::recent::RecentSum;
 
 /// How much a checkpoint knows of the changes to a log's segments that extents do not describe: drains and truncations.
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
@@ -28,8 +28,8 @@ pub(crate) struct Bypass {
     pub(in crate::log::partition) backlog: usize,
     /// A moving average of `backlog` over the recent appends.
     average_backlog: usize,
-    /// The time and the result of the last call of [`Bypass::add_recent`].
-    recent: (Instant, usize),
+    /// The bytes that a relaxed log has recently appended.
+    pub(crate) recent: RecentSum,
     /// A moving average of the size of the direct writes, in bytes.
     average_write: usize,
     /// New batches should bypass the journal until this time.
@@ -82,14 +82,6 @@ impl Bypass {
     pub(in crate::log::partition) fn on_appended(&mut self, bytes: usize) {
         self.backlog += bytes;
         self.average_backlog = (15 * self.average_backlog + self.backlog) / 16;
-    }
-
-    /// Counts a batch of `bytes`, and returns an estimate of the bytes that were appended in the last `period`.
-    pub(crate) fn add_recent(&mut self, now: Instant, bytes: usize, period: Duration) -> usize {
-        let (at, before) = self.recent;
-        let remaining = period.saturating_sub(now.since(at)).div_duration_f64(period);
-        self.recent = (now, (before as f64 * remaining) as usize + bytes);
-        self.recent.1
     }
 
     /// Returns how many bytes were waiting to become durable after each of the recent appends, on average.

@@ -11,7 +11,7 @@ mod interference;
 
 use std::collections::BTreeMap;
 
-use engine_runtime::limits::advised_journal_iops;
+use engine_runtime::limits::{WRITING_TWICE_REMEDY, advised_journal_iops};
 use units::{count, decimal_size, optional, percent, significant, whole};
 
 use crate::failure::Cause;
@@ -117,7 +117,10 @@ fn is_limited_by_flushes(cluster: &ClusterLoad, resource: Resource) -> bool {
     let is_at_iops_limit = cluster.disks.iter().any(|disk| disk.iops_limit.is_some());
     let write_ms = cluster.disks.iter().map(|disk| disk.write_ms).fold(0.0, f64::max);
     match resource {
-        Resource::Disk => is_at_iops_limit || cluster.disks.iter().all(|disk| disk.write_bytes < LARGE_WRITE_BYTES),
+        Resource::Disk => {
+            is_at_iops_limit
+                || cluster.disks.iter().all(|disk| disk.write_bytes < LARGE_WRITE_BYTES && !disk.writes_twice)
+        }
         Resource::InFlight => {
             cluster.produce_ms.is_some_and(|ms| (cluster.round_trip_ms..=UNQUEUED_STEPS * write_ms).contains(&ms))
         }
@@ -295,7 +298,7 @@ fn disk_at_iops_limit(cluster: &ClusterLoad) -> Option<Limit> {
 fn saturated_disk(cluster: &ClusterLoad) -> Option<Limit> {
     let is_saturated = |disk: &&DiskLoad| {
         let is_congested = disk.slowdown >= CONGESTED_SLOWDOWN && disk.writes_in_flight >= 2.0;
-        disk.busy >= SATURATED && (is_congested || disk.write_bytes >= LARGE_WRITE_BYTES)
+        disk.writes_twice || disk.busy >= SATURATED && (is_congested || disk.write_bytes >= LARGE_WRITE_BYTES)
     };
     let disk = cluster.disks.iter().filter(is_saturated).max_by(|a, b| a.write_ms.total_cmp(&b.write_ms))?;
     let evidence = format!(
@@ -307,6 +310,10 @@ fn saturated_disk(cluster: &ClusterLoad) -> Option<Limit> {
         significant(disk.write_ms),
         significant(disk.writes_in_flight),
     );
+    if disk.writes_twice {
+        let evidence = format!("{evidence} It wrote most records twice: to a journal, and then to a segment.");
+        return Some(limit(Resource::Disk, evidence, &format!("{}.", capitalized(WRITING_TWICE_REMEDY))));
+    }
     Some(limit(
         Resource::Disk,
         evidence,
@@ -566,6 +573,15 @@ mod tests {
         assert_eq!(verdict(&CALM, |it| it.cluster = None), Resource::Unknown);
         assert_eq!(verdict(&[0.95; 4], |it| it.failures.add(Cause::WrongRecords.with("lost"))), Resource::Unknown);
         assert_eq!(verdict(&[0.95; 4], |it| it.offered_records_per_s = Some(100.0)), Resource::OfferedRate);
+    }
+
+    #[test]
+    fn writing_twice_is_named_with_more_bandwidth_as_the_first_remedy() {
+        let mut measured = run(&CALM);
+        cluster(&mut measured).disks[0].writes_twice = true;
+        let found = of_run(&measured, &Setup { can_be_relaxed: true, ..Setup::default() });
+        assert!(found.resource == Resource::Disk && found.evidence.contains("twice"), "{}", found.evidence);
+        assert!(found.next.starts_with("Give the disk more bandwidth") && found.next.ends_with("volume."));
     }
 
     #[test]

@@ -408,6 +408,9 @@ pub(crate) struct DiskLoad {
     pub(crate) slowdown: f64,
     /// The writes per second, if the broker has found the disk at its IOPS limit.
     pub(crate) iops_limit: Option<f64>,
+    /// True if the broker has found the disk saturated by writing records twice.
+    #[serde(default)]
+    pub(crate) writes_twice: bool,
     pub(crate) busy_percent: Vec<Option<u8>>,
 }
 

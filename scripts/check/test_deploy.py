@@ -661,7 +661,8 @@ def test_chart():
     assert chart["appVersion"] == run(BINARY, "--version").split()[1]
     passed("the chart names the current version")
     everything = {
-        "name": "n" * 52, "image": {"tag": "1", "pullSecrets": ["registry"]}, "storage": {"className": "fast"},
+        "name": "n" * 52, "image": {"tag": "1", "pullSecrets": ["registry"]},
+        "storage": {"className": "fast", "journalSize": "10Gi", "journalClassName": "faster"},
         "external": {"addresses": THREE_ADDRESSES, "annotations": {"a": "b"}, "loadBalancerSourceRanges": ["::/0"]},
         "seccomp": {"localhostProfile": "corelog.json"}, "env": [{"name": "A", "value": "b"}],
         "envFrom": [{"secretRef": {"name": "s3"}}], "volumes": [{"name": "users", "secret": {"secretName": "users"}}],
@@ -685,6 +686,14 @@ def test_chart():
 
     assert pod_template({}) == pod_template({"nodes": 4}) != pod_template({"config": {"num.partitions": 2}})
     passed("a change of the configuration restarts the pods, and a further broker does not")
+
+    objects = render("corelog", {"storage": {"className": "fast", "journalSize": "10Gi"}})
+    spec = objects["StatefulSet"][0]["spec"]
+    claim = spec["volumeClaimTemplates"][1]
+    assert (claim["spec"]["resources"]["requests"]["storage"], claim["spec"]["storageClassName"]) == ("10Gi", "fast")
+    mounts = {it["name"]: it["mountPath"] for it in spec["template"]["spec"]["containers"][0]["volumeMounts"]}
+    assert f'"journal-dir" = "{mounts[claim["metadata"]["name"]]}/' in objects["ConfigMap"][0]["data"]["corelog-0.toml"]
+    passed("a journal volume holds the journal directory")
 
     inject = "sidecar.istio.io/inject"
     [job] = render("corelog", {"podAnnotations": {"linkerd.io/inject": "enabled"}, "podLabels": {inject: "true"},

@@ -525,3 +525,7 @@ pub fn advised_journal_iops(iops: u64) -> u64 {
     let unit = 10u64.pow(half.ilog10().saturating_sub(1));
     (half + unit / 2) / unit * unit
 }
+
+/// An imperative clause with the remedies for a disk whose bandwidth is used up by writing records twice.
+pub const WRITING_TWICE_REMEDY: &str =
+    "give the disk more bandwidth; if it is at its maximum, put --journal-dir on a second, equally durable volume";

@@ -114,6 +114,8 @@ pub(crate) struct Disk {
     pub(crate) busy_us: Vec<u64>,
     /// The writes per second at which the disk limits the broker, if the broker finds that it does.
     pub(crate) iops_limit: Option<u64>,
+    /// The bytes per second, if the broker finds that writing records twice saturates the disk.
+    pub(crate) writing_twice_limit: Option<u64>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]

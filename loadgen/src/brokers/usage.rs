@@ -177,6 +177,9 @@ pub(crate) fn summarize(brokers: &[Samples], own: &OwnLoad, measured: Range<f64>
                 write_ms: per(durable_us / 1e3, writes).unwrap_or(0.0),
                 write_bytes: per(rate(|disk| disk.durable_bytes), writes).unwrap_or(0.0),
                 iops_limit: samples.mean(&measured, |_, after| Some(after.disks.get(index)?.iops_limit? as f64)),
+                writes_twice: samples
+                    .mean(&measured, |_, after| Some(after.disks.get(index)?.writing_twice_limit? as f64))
+                    .is_some(),
                 slowdown: per(durable_us, rate(|disk| disk.unloaded_us)).unwrap_or(0.0),
                 busy_percent: series(&|period| samples.disk_busy(period, index)),
             });

@@ -100,7 +100,8 @@ impl Default for IopsMonitor {
 
 impl IopsMonitor {
     /// Samples the statistics of `shards`, stores each disk's limit in them, and logs it. Call it once per second.
-    pub(crate) fn check(&mut self, now: Instant, shards: &[Arc<CoreStats>]) {
+    /// Returns true if a shard is saturated.
+    pub(crate) fn check(&mut self, now: Instant, shards: &[Arc<CoreStats>]) -> bool {
         let seconds = now.since(std::mem::replace(&mut self.checked_at, now)).as_secs_f64();
         let before = std::mem::replace(&mut self.busy_ns, shards.iter().map(|shard| shard.busy_ns.get()).collect());
         let is_saturated = |(from, to): (&u64, &u64)| to.saturating_sub(*from) as f64 / 1e9 >= SATURATED * seconds;
@@ -126,6 +127,7 @@ impl IopsMonitor {
                 );
             }
         }
+        has_saturated_shard
     }
 }
 

@@ -21,6 +21,7 @@ extern crate engine_runtime;
 pub mod addresses;
 pub mod allocator;
 pub mod apis;
+mod bandwidth_monitor;
 pub mod broker;
 pub mod client;
 pub mod connection;

@@ -24,6 +24,7 @@ use engine_runtime::io::{Class, Io, LocalFuture};
 use futures_lite::future;
 
 use self::publisher::Publisher;
+use crate::bandwidth_monitor::BandwidthMonitor;
 use crate::broker::{Broker, BrokerConfig, SharedState};
 use crate::connection::{self, Connections};
 use crate::iops_monitor::IopsMonitor;
@@ -331,6 +332,7 @@ async fn publish_gauges(broker: Rc<Broker>, connections: Rc<Connections>) {
     let stats = broker.io().stats();
     let mut monitor = (broker.io().core() == 0).then(LimitMonitor::default);
     let mut iops_monitor = IopsMonitor::default();
+    let mut bandwidth_monitor = BandwidthMonitor::default();
     let mut settings_monitor = SettingsMonitor::default();
     loop {
         broker.core.publish_stats();
@@ -341,7 +343,9 @@ async fn publish_gauges(broker: Rc<Broker>, connections: Rc<Connections>) {
             listener::sample_limits(&broker);
             let cores = broker.config.shared.core_stats();
             monitor.check(broker.io().now(), &cores);
-            iops_monitor.check(broker.io().now(), &cores[..broker.core.shards().min(cores.len())]);
+            let shards = &cores[..broker.core.shards().min(cores.len())];
+            let has_saturated_shard = iops_monitor.check(broker.io().now(), shards);
+            bandwidth_monitor.check(broker.io().now(), shards, has_saturated_shard);
             broker.core_chooser.borrow_mut().sample(&cores);
             settings_monitor.check(&broker);
         }

@@ -41,11 +41,16 @@ rack:
   # creates a ClusterRole that can read worker nodes.
   nodeLabel: ""
 
-# The volume of each node. Kubernetes does not allow these to change.
+# The volumes of each node. Kubernetes does not allow these to change.
 storage:
   size: 100Gi
   # The default is the cluster's default storage class.
   className: ""
+  # The size of a second volume for the journals, such as 10Gi. It nearly doubles the rate of small batches on a volume
+  # that is at its maximum bandwidth. A node loses all its data with either volume.
+  journalSize: ""
+  # The default is `className`.
+  journalClassName: ""
 
 # A node derives its cores and memory from the limits.
 resources:

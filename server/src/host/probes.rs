@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use engine::node::JournalLocation;
 use engine_runtime::io::linux::{self, DirectIo, IoBackend};
+use engine_runtime::limits::WRITING_TWICE_REMEDY;
+use engine_storage::log::journal::device::estimate::has_iops_to_spare;
 
 use super::checks::{self, Finding, Outcome, Verdict, fail, pass, warn};
 use super::disk_iops::{random_bytes, unnamed_file};
@@ -183,10 +185,11 @@ fn direct_io(host: &Host, dir: &Path, requested: DirectIo) -> Outcome {
 /// Measures the disk of each directory when the iterator reaches it.
 pub(crate) fn measure_disks(host: &Host, settings: &Settings) -> impl Iterator<Item = Finding> {
     let direct_io = settings.direct_io;
+    let writes_twice = !matches!(settings.journal_location, JournalLocation::Separate(_));
     mounts::storage_dirs(settings).into_iter().map(move |dir| {
         let measure = |existing| DiskSpeed::measure(&host.path(existing), direct_io);
         let outcome = host.nearest_existing(&dir).and_then(|existing| match measure(existing) {
-            Ok(speed) => speed.assess(&dir),
+            Ok(speed) => speed.assess(&dir, writes_twice),
             Err(error) => fail(format!(
                 "cannot write a test file for {}: {error}; check the permissions, the free space and the filesystem type",
                 dir.display()
@@ -236,7 +239,8 @@ impl DiskSpeed {
         Ok(DiskSpeed { mib_per_second, flushes })
     }
 
-    pub(super) fn assess(&self, dir: &Path) -> Outcome {
+    /// `writes_twice` is true if `dir` has both journals and segments.
+    pub(super) fn assess(&self, dir: &Path, writes_twice: bool) -> Outcome {
         let [p50, p99] = [50, 99].map(|percent| self.flushes[self.flushes.len() * percent / 100]);
         let speed = format!(
             "{}: flush p50 {:.2} ms, p99 {:.2} ms, sequential writes {:.0} MiB/s",
@@ -249,6 +253,12 @@ impl DiskSpeed {
             warn(format!("{speed}; every acknowledgement waits for a flush, so put --journal-dir on a faster device"))
         } else if self.mib_per_second < MIN_MIB_PER_SECOND {
             warn(format!("{speed}; producers may get only half of that rate, so use faster or more disks"))
+        } else if writes_twice && !has_iops_to_spare(self.mib_per_second * f64::from(1 << 20), p50) {
+            pass(format!(
+                "{speed}; small batches for many partitions are written twice, and get about {:.0} MiB/s. For more, \
+                 {WRITING_TWICE_REMEDY}",
+                self.mib_per_second / 2.0
+            ))
         } else {
             pass(speed)
         }

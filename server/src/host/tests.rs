@@ -440,7 +440,16 @@ fn poor_choices_of_cores_are_reported() {
 fn slow_disks_are_reported() {
     for (flush_ms, mib_per_second, verdict) in [(1, 900.0, Pass), (12, 900.0, Warn), (1, 40.0, Warn)] {
         let speed = DiskSpeed { mib_per_second, flushes: vec![Duration::from_millis(flush_ms)] };
-        assert_eq!(speed.assess(Path::new("data")).unwrap().0, verdict);
+        assert_eq!(speed.assess(Path::new("data"), true).unwrap().0, verdict);
+    }
+}
+
+#[test]
+fn writing_twice_is_named_for_a_slow_disk_with_journals_and_segments() {
+    for (flush_us, writes_twice, is_named) in [(1_000, true, true), (1_000, false, false), (100, true, false)] {
+        let speed = DiskSpeed { mib_per_second: 120.0, flushes: vec![Duration::from_micros(flush_us)] };
+        let (_, text) = speed.assess(Path::new("data"), writes_twice).unwrap();
+        assert_eq!(text.contains("get about 60 MiB/s") && text.contains("--journal-dir"), is_named, "{text}");
     }
 }
 

@@ -78,6 +78,8 @@ pub(crate) fn disk_reports(cores: &[Arc<CoreStats>]) -> Vec<DiskReport> {
         report.durable_us += disk.durable_ns.get() / 1_000;
         report.unloaded_us += disk.unloaded_ns.get() / 1_000;
         report.iops_limit = report.iops_limit.max(Some(disk.iops_limit.get() as u64).filter(|iops| *iops > 0));
+        let writing_twice_limit = Some(disk.writing_twice_limit.get() as u64).filter(|rate| *rate > 0);
+        report.writing_twice_limit = report.writing_twice_limit.max(writing_twice_limit);
         report.busy_us.push(disk.busy_ns.get() / 1_000);
     }
     reports.into_values().collect()

@@ -270,6 +270,9 @@ pub struct DiskReport {
     pub busy_us: Vec<u64>,
     /// The durable writes per second at which the disk limits the broker. `None` unless it does so now.
     pub iops_limit: Option<u64>,
+    /// The bytes per second at which the disk limits the broker, because most records go to a journal and then to a
+    /// segment on it. `None` unless it does so now.
+    pub writing_twice_limit: Option<u64>,
 }
 
 /// The statistics of one topic on one broker.

@@ -79,6 +79,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- $defaults := dict "log-format" "json" "http" "0.0.0.0:9644" }}
 {{- /* A subdirectory, because the root of a volume has lost+found, and may be world-writable. */}}
 {{- $fixed := dict "data-dir" "/var/lib/corelog/data" "listen" (printf "%s://:9092" $protocol) }}
+{{- if .Values.storage.journalSize }}{{ $_ := set $fixed "journal-dir" "/var/lib/corelog-journal/journal" }}{{ end }}
 {{- $protocols := printf "%s:%s" $protocol $protocol }}
 {{- $superUsers := "User:CN=admin" }}
 {{- if (.Values.sasl).secretName }}
@@ -117,7 +118,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{- if (.Values.rack).nodeLabel }}{{ $reserved = concat $reserved (list "rack" "broker.rack") }}{{ end }}
 {{- range $key, $value := .Values.config }}
   {{- if or (hasKey $fixed $key) (has $key $reserved) }}
-    {{- fail (printf "config has %s, which the chart sets; use the values nodes, tls, sasl, rack and external" $key) }}
+    {{- fail (printf "config has %s, which the chart sets; use the values nodes, storage, tls, sasl, rack and external" $key) }}
   {{- end }}
   {{- /* Helm reads the numbers in a values file as floating-point numbers, which are exact only below 2^53. */}}
   {{- if and (kindIs "float64" $value) (ge $value 9007199254740992.0) }}

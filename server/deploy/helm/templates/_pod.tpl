@@ -140,6 +140,9 @@ spec:
       {{- end }}
       volumeMounts:
         - {name: data, mountPath: /var/lib/corelog}
+        {{- if .Values.storage.journalSize }}
+        - {name: corelog-journal, mountPath: /var/lib/corelog-journal}
+        {{- end }}
         - {name: config, mountPath: /etc/corelog/config, readOnly: true}
         {{- if .Values.tls.enabled }}
         - {name: tls, mountPath: /etc/corelog/tls, readOnly: true}

@@ -22,15 +22,23 @@ spec:
     matchLabels: {{- include "corelog.selector" . | nindent 6 }}
   template: {{- include "corelog.pod" . | nindent 4 }}
   volumeClaimTemplates:
+    {{- $storage := .Values.storage }}
+    {{- $claims := list (dict "name" "data" "size" $storage.size "class" $storage.className) }}
+    {{- with $storage.journalSize }}
+      {{- $class := $storage.journalClassName | default $storage.className }}
+      {{- $claims = append $claims (dict "name" "corelog-journal" "size" . "class" $class) }}
+    {{- end }}
+    {{- range $claims }}
     - apiVersion: v1
       kind: PersistentVolumeClaim
       metadata:
-        name: data
+        name: {{ .name }}
       spec:
         accessModes: [ReadWriteOnce]
-        {{- with .Values.storage.className }}
+        {{- with .class }}
         storageClassName: {{ quote . }}
         {{- end }}
         resources:
           requests:
-            storage: {{ .Values.storage.size }}
+            storage: {{ .size }}
+    {{- end }}

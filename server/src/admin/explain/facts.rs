@@ -96,6 +96,8 @@ pub(in crate::admin) struct NodeFacts {
     pub stalled_cores: Vec<usize>,
     /// A directory on each disk that is at its IOPS limit, and that limit.
     pub iops_limits: Vec<(String, u64)>,
+    /// A directory on a disk that is saturated by writing records twice, and its bytes per second.
+    pub writing_twice_limit: Option<(String, u64)>,
     pub dirs: Vec<DirFacts>,
     /// The number of replicas outside their ISR, if the partitions were not read one by one.
     pub out_of_sync: Option<usize>,

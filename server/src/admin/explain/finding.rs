@@ -85,6 +85,7 @@ pub(crate) enum Cause {
 
     DiskNearlyFull,
     DiskAtIopsLimit,
+    DiskWritesTwice,
     NodeDecommissioning,
     NodeDecommissioned,
     NodeDrained,

@@ -391,6 +391,8 @@ impl<'c> Survey<'c> {
             if let Some(stats) = self.note(&format!("The statistics of node {id}"), stats) {
                 let node = self.facts.nodes.entry(id).or_default();
                 node.faults = stats.faults;
+                node.writing_twice_limit =
+                    stats.disks.iter().find_map(|it| Some((it.path.clone(), it.writing_twice_limit?)));
                 node.iops_limits = stats.disks.into_iter().filter_map(|it| Some((it.path, it.iops_limit?))).collect();
                 node.producer_memory = stats.producer_memory;
                 node.expects_vote = stats.is_vote_missing;

@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use corelog_broker::iops_monitor::iops_remedy;
+use engine_runtime::limits::WRITING_TWICE_REMEDY;
 use units::{count, number, size};
 
 use super::command::{Command, Subject};
@@ -111,6 +112,7 @@ pub(super) fn diagnose(facts: &Facts, id: i32) -> Vec<Finding> {
         node.corruption(),
         node.uploads(),
         node.iops_limit(),
+        node.writing_twice(),
         dead_letters(facts, id),
         producers(facts, id),
         missing_authorizer(facts, id),
@@ -489,6 +491,16 @@ impl Node<'_> {
             .detail(format!("The disk of {dir} completes {} small durable writes per second.", number(*iops)))
             .detail("A request costs one write on each shard that it reaches, so fewer shards need fewer writes.")
             .step(iops_remedy(*iops), None);
+        Some(finding)
+    }
+
+    fn writing_twice(&self) -> Option<Finding> {
+        let (dir, rate) = self.state.writing_twice_limit.as_ref()?;
+        let summary = format!("A disk of node {} is saturated, and producers get about half of it.", self.id);
+        let finding = Finding::new(Cause::DiskWritesTwice, summary)
+            .detail(format!("The disk of {dir} writes {}/s.", units::decimal_size(*rate)))
+            .detail("Small batches for many partitions are written twice: to a journal, and then to a segment.")
+            .step(WRITING_TWICE_REMEDY, None);
         Some(finding)
     }
 

@@ -66,6 +66,16 @@ fn of_partition(facts: &Facts) -> Explanation {
 }
 
 #[test]
+fn a_disk_that_writes_twice_is_a_notice_with_its_remedies() {
+    let mut facts = cluster(0);
+    node(&mut facts, 1).writing_twice_limit = Some(("/data".into(), 120_000_000));
+    let explanation = diagnosis::diagnose(&facts, &Subject::Cluster);
+    let finding = explanation.findings.iter().find(|it| it.cause == Cause::DiskWritesTwice).unwrap();
+    assert!(explanation.healthy && finding.details[0] == "The disk of /data writes 120 MB/s.", "{finding:?}");
+    assert!(format!("{finding:?}").contains("--journal-dir"));
+}
+
+#[test]
 fn one_fault_gives_one_finding_however_many_partitions_it_affects() {
     let mut facts = cluster(20_000);
     facts.partitions.values_mut().for_each(|it| it.leader = Some(1));

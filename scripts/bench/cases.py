@@ -27,7 +27,10 @@ PROCEDURES = ["java-producer", "restart", "rejoin", "quick-start", "paper-consum
 WORKLOADS = list(dict.fromkeys([*PIPELINES, *PRODUCERS, *PROCEDURES]))
 
 CODECS = ["lz4", "zstd"]
-VOLUMES = ["xfs", "cloud"]
+# The emulated volumes: the baseline of a general-purpose cloud volume, and its bandwidth without its other limits.
+EMULATED = {"cloud": {"latency_us": 1000, "iops": 3000, "mb_per_s": 125},
+            "narrow": {"latency_us": 100, "iops": 10**9, "mb_per_s": 125}}
+VOLUMES = ["xfs", *EMULATED]
 # What happens to the broker during the load.
 EVENTS = ["kill", "failover", "sick", "neighbor", "backlog", "new-replica", "compaction"]
 FEATURES = [*CODECS, *VOLUMES, "journal", "tls", "rf3", "relaxed", *EVENTS]
@@ -45,6 +48,11 @@ GROUPS = {
     "replicated": [f"{name}+rf3" for name in SATURATED],
     "crash": [f"{name}+kill" for name in SATURATED],
     "cloud": [f"produce-batches+cloud+{count}p" for count in (12, 100, 1000)],
+    "small-batches": [f"produce-batches+{disk}+{count}p" for disk in (*EMULATED, "cloud+journal")
+                      for count in (100, 1000)],
+    "fairness": ["produce-large+backlog", "produce-batches+cloud+100p+backlog", "produce-batches@30k+cloud+backlog"],
+    "cpu": ["throughput@200k", "throughput@200k+tls", "throughput@150k+lz4", "throughput@100k+zstd", "keyed@500k",
+            "fan-out@30k"],
 }
 
 
@@ -56,6 +64,10 @@ class Rig(NamedTuple):
     has_journal_volume: bool
     has_tls: bool
     compacts: bool
+
+    @property
+    def is_emulated(self) -> bool:
+        return self.volume in EMULATED
 
 
 @dataclass(frozen=True)
@@ -121,8 +133,8 @@ def parse(name: str) -> Case:
     is_cluster = "rf3" in features or event in ("failover", "sick", "new-replica") or workload == "rejoin"
     if workload in PROCEDURES and (rate or codec or event or "tls" in features):
         raise ValueError(f"{workload} takes no rate, codec, event or +tls")
-    if "journal" in features and volume != "cloud":
-        raise ValueError(f"{name} has +journal; expected +cloud with it")
+    if "journal" in features and volume not in EMULATED:
+        raise ValueError(f"{name} has +journal; expected +cloud or +narrow with it")
     rig = Rig(3 if is_cluster else 1, volume, "journal" in features, "tls" in features, event == "compaction")
     return Case(name, workload, rate or None, int(count[:-1]) if count else None, codec, event,
                 "relaxed" in features, rig)

@@ -11,12 +11,10 @@ from pathlib import Path
 
 import slow_disk
 
-from .cases import Rig
+from .cases import EMULATED, Rig
 from .counters import device_number
 from .options import Options
 
-# The baseline of a general-purpose cloud volume.
-CLOUD = {"latency_us": 1000, "iops": 3000, "mb_per_s": 125}
 # The page cache that may wait for a cloud volume. By default, it would hold all that Kafka writes in a short run.
 MAX_DIRTY_MIB = 512
 PROBE_WRITERS = 8
@@ -33,7 +31,7 @@ class Disk:
         self.rig = rig
         self.cleanup = cleanup
         self.deleted_at = 0.0
-        if rig.volume == "cloud":
+        if rig.is_emulated:
             self.folders = [self.new_folder() for _ in range(rig.nodes)]
         else:
             self.folders = [self.new_folder()] * rig.nodes
@@ -43,9 +41,9 @@ class Disk:
         """Returns an empty folder, with a new volume on it if the rig has volumes."""
         folder = Path(self.cleanup.enter_context(tempfile.TemporaryDirectory(dir=self.options.data)))
         image = folder / "image"
-        if self.rig.volume == "cloud":
+        if self.rig.volume in EMULATED:
             gib = self.options.cloud_gib or (3 if self.rig.nodes > 1 or self.rig.has_journal_volume else 6)
-            slow_disk.serve_cloud_volume(image, self.cleanup, size_mib=gib << 10, **CLOUD)
+            slow_disk.serve_cloud_volume(image, self.cleanup, size_mib=gib << 10, **EMULATED[self.rig.volume])
         elif self.rig.volume == "xfs":
             image.touch()
             os.truncate(image, int(self.options.max_run_gb * 1e9) >> 20 << 20)

@@ -141,7 +141,7 @@ def warm_up_cases(cases: list[Case]) -> list[Case]:
     for case in cases:
         workload = "throughput" if case.workload in PROCEDURES else case.workload
         # The cloud volume is too small for a saturated Kafka.
-        if case.rig.volume != "cloud":
+        if not case.rig.is_emulated:
             names.append(f"{workload}+{case.codec}" if case.codec else workload)
         # Saturation gives few and large requests, which leave the code for each request cold.
         if case.rate:

@@ -81,6 +81,7 @@ def load_values(deployment: Deployment, report: Report, counts: Totals, seconds:
     values = cpu_costs(counts, mb_per_s, records_per_s) | {
         "ok": report["ok"],
         "overloaded": int(report["overloaded"] and report["failures"]["count"] == 1),
+        "max_ms": report["latency"]["max_ms"],
         "request_kib": report["bytes"] / report["requests"] / 1024,
         "written_per_byte": statistics.mean(written_mb) / mb,
         "max_written_per_byte": max(written_mb) / mb,
@@ -92,7 +93,7 @@ def load_values(deployment: Deployment, report: Report, counts: Totals, seconds:
         values[name] = report["latency"][name]
         values[f"end_to_end_{name}"] = (report["end_to_end"] or {}).get(name)
     if "device_io" in counts:
-        mb_on_device = mb * (1 if deployment.rig.volume == "cloud" else len(deployment.nodes))
+        mb_on_device = mb * (1 if deployment.rig.is_emulated else len(deployment.nodes))
         values["device_written_per_byte"] = counts["device_written"] / 1e6 / mb_on_device
         values["device_flushes_per_mb"] = counts["device_flushes"] / mb_on_device
         values["device_iops"] = counts["device_io"] / counts["seconds"]

@@ -10,7 +10,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from . import charts
-from .disks import CLOUD, MAX_DIRTY_MIB
+from .cases import EMULATED
+from .disks import MAX_DIRTY_MIB
 from .markdown import footnotes, median_and_range, number, page, paragraph, table
 from .results import Results, Row
 
@@ -36,6 +37,7 @@ HIGHER_IS_BETTER = ("mb_per_s", "bandwidth_percent")
 PRODUCE = ("p50_ms", "p99_ms")
 END_TO_END = ("end_to_end_p50_ms", "end_to_end_p99_ms")
 AT_FIXED_RATE = (*PRODUCE, *END_TO_END, "cpu_s_per_gb")
+CLOUD = EMULATED["cloud"]
 CLOUD_DISK = f"{CLOUD['latency_us'] / 1000:g} ms, {CLOUD['iops']:,} IOPS and {CLOUD['mb_per_s']} MB/s"
 
 

@@ -16,7 +16,7 @@ from .cases import parse
 # The columns of runs.csv. README.md explains them.
 LABELS = ["workload", "contestant", "round", "attempt", "ended", "ok"]
 MEASURES = [
-    "mb_per_s", "records_per_s", "p50_ms", "p99_ms", "end_to_end_p50_ms", "end_to_end_p99_ms", "request_kib",
+    "mb_per_s", "records_per_s", "p50_ms", "p99_ms", "max_ms", "end_to_end_p50_ms", "end_to_end_p99_ms", "request_kib",
     "cores", "cpu_s_per_gb", "cpu_us_per_record", "faults_per_gb", "resident_mib", "data_mb",
     "written_per_byte", "max_written_per_byte", "device_written_per_byte", "device_flushes_per_mb", "device_iops",
     "bypassed_share", "disk_mb_per_s", "disk_share",
@@ -97,7 +97,7 @@ class Results:
     def max_stolen_share(self, name: str) -> float:
         case = parse(name)
         usual, on_busy_disk = (float(self.setup[key]) for key in VOID_RULE)
-        return usual if case.rate or case.rig.volume == "cloud" else on_busy_disk
+        return usual if case.rate or case.rig.is_emulated else on_busy_disk
 
     def attempts(self, case: str, name: str, number: int) -> Attempts:
         key = (case, name, str(number))

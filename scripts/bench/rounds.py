@@ -109,7 +109,7 @@ class Session:
 
     def run_round(self, step: Step, number: int) -> None:
         with contextlib.ExitStack() as cleanup:
-            if step.case.rig.volume == "cloud" and not step.case.rate:
+            if step.case.rig.is_emulated and not step.case.rate:
                 self.disk.limit_dirty_pages(cleanup)
             disk_mb_per_s = self.disk.durable_mb_per_s() if self.options.disk_limit else None
             # Alternate the order, so that no broker always runs after another's writes.

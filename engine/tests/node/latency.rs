@@ -1,6 +1,7 @@
 //! Tests of produce latency and throughput in simulated time, on disks with a [`DiskProfile`].
 
 mod machine;
+mod saturation;
 
 use std::time::Duration;
 

@@ -43,6 +43,10 @@ pub(super) struct Setup {
     pub backlog_batches: usize,
     pub segment_bytes: u64,
     pub scrubs: bool,
+    /// The `durability` of the producers' topic.
+    pub durability: &'static str,
+    pub shard_memory_bytes: u64,
+    pub shard_journal_bytes: u64,
 }
 
 impl Setup {
@@ -57,6 +61,9 @@ impl Setup {
             backlog_batches: 0,
             segment_bytes: 4 << 20,
             scrubs: false,
+            durability: "flushed",
+            shard_memory_bytes: 256 << 20,
+            shard_journal_bytes: (32 << 20) * shards.max(4) as u64 / shards as u64,
         }
     }
 }
@@ -103,6 +110,14 @@ fn batch(key: usize, bytes: usize) -> Bytes {
     let mut batch = BatchBuilder::new();
     batch.append(0, Some(&key.to_be_bytes()), Some(&vec![1; bytes]), &[]);
     batch.finish().into()
+}
+
+fn create_topic(broker: &Broker, name: &str, partitions: i32, durability: &str) {
+    let configs = [("durability", durability), ("retention.ms", "-1")]
+        .map(|(name, value)| (name.into(), Some(value.into())))
+        .into();
+    let topic = NewTopic { name: name.into(), partitions, replication_factor: 1, configs, ..NewTopic::default() };
+    broker.control(ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false });
 }
 
 /// Appends `records`, and returns the time until the acknowledgement.
@@ -153,8 +168,8 @@ impl Machine {
         let settings = settings.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let config = NodeConfig {
             journal_bypass: setup.journal_bypass,
-            journal_bytes: (32 << 20) * setup.shards.max(4) as u64,
-            memory_bytes: (256 << 20) * setup.shards as u64,
+            journal_bytes: setup.shard_journal_bytes * setup.shards as u64,
+            memory_bytes: setup.shard_memory_bytes * setup.shards as u64,
             settings: Settings::new(1, settings.into()).expect("the settings are valid"),
             remote_store: Some(Arc::new(store.clone())),
             ..TestNode::config(setup.shards)
@@ -162,9 +177,7 @@ impl Machine {
         let segment_bytes = setup.segment_bytes.to_string();
         let configs = [("segment.bytes", &*segment_bytes), ("retention.ms", "-1")];
         let broker = Broker::start(world.clone(), node, config.clone(), setup.backlog_partitions, &configs);
-        let partitions = setup.live_partitions;
-        let topic = NewTopic { name: LIVE_TOPIC.into(), partitions, replication_factor: 1, ..NewTopic::default() };
-        broker.control(ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false });
+        create_topic(&broker, LIVE_TOPIC, setup.live_partitions, setup.durability);
         for key in 0..setup.backlog_batches {
             let id = broker.id(key as i32 % setup.backlog_partitions);
             assert_eq!(
@@ -194,16 +207,44 @@ impl Machine {
 
     /// Returns each partition of the producers, with the core that owns it.
     fn live_partitions(&self) -> Vec<(Core, PartitionId)> {
-        let topic_id = self.broker.core.image().topic(LIVE_TOPIC).expect("the topic exists").id;
-        let ids = (0..self.setup.live_partitions).map(|partition| PartitionId { topic_id, partition });
+        self.partitions_of(LIVE_TOPIC, self.setup.live_partitions)
+    }
+
+    fn partitions_of(&self, topic: &str, count: i32) -> Vec<(Core, PartitionId)> {
+        let topic_id = self.broker.core.image().topic(topic).expect("the topic exists").id;
+        let ids = (0..count).map(|partition| PartitionId { topic_id, partition });
         ids.map(|id| (self.cores[self.broker.core.shard_of(id)].clone(), id)).collect()
+    }
+
+    /// Gives the producers' logs the append times of a week: one record each, ever more often.
+    pub(super) fn age_for_a_week(&self) {
+        let partitions = self.live_partitions();
+        let records = batch(0, 0);
+        let mut age_ms = 7 * 86_400_000;
+        while age_ms > 0 {
+            let parts = partitions.iter().map(|(_, id)| ProducePart { id: *id, records: records.clone(), guard: None });
+            assert!(self.broker.append(-1, parts.collect()).iter().all(|result| result.error == ErrorCode::None));
+            let step_ms = (age_ms / 13).max(1_000);
+            self.broker.world.jump_wall_clock(self.broker.node, step_ms);
+            age_ms -= step_ms;
+        }
     }
 
     /// Offers batches at random times, as many independent producers do. At most `max_in_flight` are unacknowledged.
     pub(super) fn offer(&self, bytes_per_second: f64, max_in_flight: usize) -> Rc<Load> {
+        self.offer_to(self.live_partitions(), bytes_per_second, max_in_flight)
+    }
+
+    /// Offers 20 batches per second to a new topic with one partition.
+    pub(super) fn offer_to_neighbor(&self, durability: &str) -> Rc<Load> {
+        create_topic(&self.broker, durability, 1, durability);
+        self.broker.world.run_for(Duration::from_millis(500));
+        self.offer_to(self.partitions_of(durability, 1), 20.0 * self.setup.batch_bytes as f64, usize::MAX)
+    }
+
+    fn offer_to(&self, partitions: Vec<(Core, PartitionId)>, bytes_per_second: f64, max_in_flight: usize) -> Rc<Load> {
         let load = Rc::new(Load::default());
         let handle = Rc::downgrade(&load);
-        let partitions = self.live_partitions();
         let io = self.broker.core.io().clone();
         let batch_bytes = self.setup.batch_bytes;
         self.broker.core.io().spawn(Class::Foreground, async move {
@@ -233,7 +274,7 @@ impl Machine {
         load
     }
 
-    /// Keeps `in_flight` batches unacknowledged.
+    /// Keeps `in_flight` batches unacknowledged. Each producer keeps to one partition.
     pub(super) fn saturate(&self, in_flight: u64) -> Rc<Load> {
         let load = Rc::new(Load::default());
         let records = batch(0, self.setup.batch_bytes);
@@ -249,6 +290,42 @@ impl Machine {
             });
         }
         load
+    }
+
+    /// Like [`Machine::saturate`], but the batches go to all partitions in turn.
+    pub(super) fn saturate_all(&self, in_flight: u64) -> Rc<Load> {
+        let load = Rc::new(Load::default());
+        let records = batch(0, self.setup.batch_bytes);
+        let partitions = Rc::new(RefCell::new(self.live_partitions().into_iter().cycle()));
+        for number in 0..in_flight {
+            let (handle, records, partitions) = (Rc::downgrade(&load), records.clone(), partitions.clone());
+            self.broker.core.io().spawn(Class::Foreground, async move {
+                loop {
+                    let (core, id) = partitions.borrow_mut().next().expect("there are partitions");
+                    let latency = produce(&core, id, records.clone(), number).await;
+                    let Some(load) = handle.upgrade() else { return };
+                    load.latencies.borrow_mut().push(latency);
+                }
+            });
+        }
+        load
+    }
+
+    /// Reads single batches of the backlog at random offsets, without end.
+    pub(super) fn read_randomly(&self) {
+        let core = self.broker.core.clone();
+        let parts = Vec::from_iter((0..self.setup.backlog_partitions).map(|it| self.broker.read_from(it, 0)));
+        let batches = (self.setup.backlog_batches / parts.len()) as u64;
+        self.broker.core.io().spawn(Class::Foreground, async move {
+            for from in parts.into_iter().cycle() {
+                let from = ReadFrom { offset: (core.io().random_u64() % batches) as i64, max_bytes: 1, ..from };
+                let shard = core.shard_of(from.id);
+                let read = Read { read_committed: false, max_bytes: 1, min_one_batch: true, parts: vec![from] };
+                if core.read(shard, read).await.is_none() {
+                    return;
+                }
+            }
+        });
     }
 
     /// Reads the backlog as one consumer does: with one fetch in flight, of up to 1 MiB per partition. Returns the
@@ -297,6 +374,21 @@ impl Machine {
         let mut latencies = load.latencies.take();
         latencies.sort_unstable();
         Sample { latencies, elapsed: world.now().since(began), batch_bytes: self.setup.batch_bytes }
+    }
+
+    /// Returns the acknowledgements of `time`, and the longest period without one.
+    pub(super) fn sample_with_pause(&self, load: &Load, time: Duration) -> (Sample, Duration) {
+        let world = &self.broker.world;
+        let end = world.now() + time;
+        let (mut count, mut counted_at, mut pause) = (0, world.now(), Duration::ZERO);
+        let sample = self.sample_until(load, || {
+            pause = pause.max(world.now().since(counted_at));
+            if std::mem::replace(&mut count, load.count()) != count {
+                counted_at = world.now();
+            }
+            world.now() >= end
+        });
+        (sample, pause)
     }
 
     pub(super) fn sample_for(&self, load: &Load, time: Duration) -> Sample {

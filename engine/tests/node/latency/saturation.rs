@@ -1,0 +1,130 @@
+//! Tests of a node whose producers saturate its disk.
+
+use std::time::Duration;
+
+use engine_runtime::io::sim::DiskProfile;
+
+use super::machine::{Machine, Setup};
+use super::{UNLIMITED, ms};
+
+const SMALL_BATCH_BYTES: usize = 16_000;
+/// The batches of 21 connections with five requests each.
+const IN_FLIGHT: u64 = 105;
+const BANDWIDTH: f64 = DiskProfile::CLOUD.bytes_per_second as f64;
+/// The bandwidth of the cloud volume, without its other limits.
+const QUICK_DISK: DiskProfile =
+    DiskProfile { latency: DiskProfile::NVME.latency, iops: UNLIMITED, ..DiskProfile::CLOUD };
+
+/// Returns two shards with the default memory and journals, whose producers send small batches.
+fn small_batches(profile: DiskProfile, live_partitions: i32) -> Setup {
+    Setup {
+        live_partitions,
+        batch_bytes: SMALL_BATCH_BYTES,
+        shard_memory_bytes: 1 << 30,
+        shard_journal_bytes: 512 << 20,
+        ..Setup::new(profile, 2)
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn a_backlog_reader_keeps_up_with_saturating_producers() {
+    for (profile, live_partitions) in [(DiskProfile::CLOUD, 100), (QUICK_DISK, 4)] {
+        let setup = Setup { live_partitions, backlog_batches: 4_000, ..Setup::new(profile, 2) };
+        let machine = Machine::start(setup);
+        let load = machine.saturate_all(IN_FLIGHT);
+        let alone = machine.sample_for(&load, ms(3_000)).bytes_per_second();
+        let read_bytes = machine.read_backlog();
+        let produced = machine.sample_for(&load, ms(3_000)).bytes_per_second();
+        let read = read_bytes.get() as f64 / 3.0;
+        println!("{live_partitions} partitions: alone {alone:.0}, produced {produced:.0}, read {read:.0} bytes/s");
+        assert!(read >= 0.8 * produced && produced >= 0.3 * alone);
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn no_kind_of_reader_starves_the_producers() {
+    let many = |machine: &Machine| (0..100).for_each(|_| drop(machine.read_backlog()));
+    let tiny = |machine: &Machine| (0..100).for_each(|_| machine.read_randomly());
+    let hung = |machine: &Machine| {
+        let (world, node) = (&machine.broker.world, machine.broker.node);
+        let is_backlog = |path: &str| path.ends_with(".log") && !path.contains("live-") && !path.contains('@');
+        let (path, _) = world.files(node).into_iter().find(|(path, _)| is_backlog(&path.to_string_lossy())).unwrap();
+        world.hang_file(node, &path, ms(60_000));
+        machine.read_backlog();
+    };
+    for (name, start) in [("many", many as fn(&Machine)), ("tiny", tiny), ("hung", hung)] {
+        let setup = Setup { live_partitions: 100, backlog_batches: 3_000, ..Setup::new(DiskProfile::CLOUD, 2) };
+        let machine = Machine::start(Setup { batch_bytes: SMALL_BATCH_BYTES, ..setup });
+        let load = machine.saturate_all(IN_FLIGHT);
+        machine.sample_for(&load, ms(1_500));
+        let alone = machine.sample_for(&load, ms(1_500)).bytes_per_second();
+        start(&machine);
+        let share = machine.sample_for(&load, ms(2_500)).bytes_per_second() / alone;
+        println!("{name}: share {share:.2}");
+        assert!(share >= 0.3, "{name}");
+    }
+}
+
+/// Saturates 2,000 partitions of a node with 1 GiB. Returns the share of the bandwidth, and the longest pause.
+fn saturate_many_partitions(are_old: bool) -> (f64, Duration) {
+    let machine = Machine::start(Setup { shard_memory_bytes: 512 << 20, ..small_batches(DiskProfile::CLOUD, 2_000) });
+    if are_old {
+        machine.age_for_a_week();
+    }
+    let load = machine.saturate_all(IN_FLIGHT);
+    // The first drains create the segments.
+    machine.sample_for(&load, ms(9_000));
+    let (sample, pause) = machine.sample_with_pause(&load, ms(6_000));
+    let share = sample.bytes_per_second() / BANDWIDTH;
+    println!("old {are_old}: share {share:.3}, pause {pause:?}, p99 {:?}", sample.percentile(99));
+    (share, pause)
+}
+
+#[test]
+#[ignore = "long"]
+fn checkpoints_of_many_partitions_do_not_stop_the_producers() {
+    let (share, pause) = saturate_many_partitions(false);
+    assert!(share >= 0.42 && pause <= ms(150));
+}
+
+#[test]
+#[ignore = "long"]
+fn checkpoints_of_old_logs_do_not_stop_the_producers() {
+    let (share, pause) = saturate_many_partitions(true);
+    assert!(share >= 0.42 && pause <= ms(150));
+}
+
+#[test]
+#[ignore = "long"]
+fn relaxed_producers_keep_the_queue_of_a_saturated_disk_short() {
+    // With 100 partitions, the commits of the simulated filesystem use up the IOPS.
+    for (partitions, min_share) in [(12, 0.9), (100, 0.8)] {
+        let machine = Machine::start(Setup { durability: "relaxed", ..small_batches(DiskProfile::CLOUD, partitions) });
+        let neighbors = ["flushed", "relaxed"].map(|durability| machine.offer_to_neighbor(durability));
+        let load = machine.saturate_all(IN_FLIGHT);
+        machine.sample_for(&load, ms(7_000));
+        let sample = machine.sample_for(&load, ms(2_000));
+        let (share, p99) = (sample.bytes_per_second() / BANDWIDTH, sample.percentile(99));
+        let [flushed, quiet] = neighbors.each_ref().map(|load| machine.sample_for(load, ms(1_500)).percentile(50));
+        println!("{partitions} partitions: share {share:.2}, p99 {p99:?}, flushed {flushed:?}, quiet {quiet:?}");
+        assert!(share >= min_share && p99 <= ms(120) && flushed <= ms(60) && quiet <= ms(1));
+    }
+}
+
+#[test]
+#[ignore = "long"]
+fn small_batches_bypass_the_journal_only_where_the_disk_has_the_iops() {
+    for (profile, partitions, min_share) in
+        [(QUICK_DISK, 100, 0.65), (QUICK_DISK, 1_000, 0.65), (DiskProfile::CLOUD, 100, 0.42)]
+    {
+        let machine = Machine::start(small_batches(profile, partitions));
+        let load = machine.saturate_all(IN_FLIGHT);
+        machine.sample_for(&load, ms(6_000));
+        let share = machine.sample_for(&load, ms(3_000)).bytes_per_second() / BANDWIDTH;
+        println!("{:?}, {partitions} partitions: share {share:.2}", profile.latency);
+        assert!(share >= min_share);
+        assert_eq!(machine.bypassed_bytes() > 0, profile == QUICK_DISK);
+    }
+}

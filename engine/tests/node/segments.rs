@@ -47,6 +47,41 @@ fn started(settings: Configs<'_>, topic: Configs<'_>) -> Broker {
     Broker::start(world, node, config(settings), 1, topic)
 }
 
+/// Only a listing of the directory can find the stray file, so its removal shows when the directory is listed.
+#[test]
+fn deleting_or_compacting_a_segment_does_not_list_the_directory() {
+    let broker = started(&[], &[SMALL_SEGMENTS]);
+    let append = |keys: std::ops::Range<u8>| {
+        for key in keys {
+            let mut batch = BatchBuilder::new();
+            batch.append(broker.core.io().wall_clock_ms(), Some(&[key]), Some(&LARGE), &[]);
+            assert_eq!(broker.append_one(broker.id(0), &batch), ErrorCode::None);
+            broker.world.run_for(Duration::from_millis(600));
+        }
+    };
+    let delete_to = |offset| {
+        assert_eq!(broker.delete_records(0, offset).error, ErrorCode::None);
+        broker.world.run_for(Duration::from_secs(2));
+    };
+    let exists = |name: &str| broker.world.files(broker.node).iter().any(|(path, _)| path.ends_with(name));
+    append(0..24);
+    delete_to(1);
+    let stray = "00000000000000000000.9.index";
+    broker.world.put_file(broker.node, &PathBuf::from("/data/t-0").join(stray), b"stray");
+    for offset in 1..4 {
+        assert!(exists(&format!("{offset:020}.log")));
+        delete_to(offset + 1);
+        assert!(!exists(&format!("{offset:020}.log")) && !exists(&format!("{offset:020}.index")) && exists(stray));
+    }
+    delete_to(18);
+    broker.set_topic_config("cleanup.policy", "compact,delete");
+    let is_replaced = |offset: i64| exists(&format!("{offset:020}.1.log")) && !exists(&format!("{offset:020}.log"));
+    assert!(broker.world.run_until(Duration::from_secs(10), || is_replaced(19)));
+    assert!(is_replaced(18) && exists(stray));
+    assert!(broker.world.run_until(Duration::from_secs(10), || is_replaced(22)));
+    assert!(!exists(stray), "a listing is due after as many names as the log had segments");
+}
+
 /// Stops the node, calls `meanwhile` to modify its disk, and restarts it.
 fn restarted(broker: Broker, config: NodeConfig, meanwhile: impl FnOnce(&World, NodeId)) -> Broker {
     let (world, node) = (broker.world.clone(), broker.node);

@@ -301,6 +301,59 @@ fn remove(world: &World, node: NodeId, paths: Vec<PathBuf>) {
     world.crash(node, CrashKind::Kill);
 }
 
+/// The segment takes several reads of the cleaner, and its new index several writes. One transaction spans them all.
+#[test]
+fn compaction_handles_a_large_transaction_index_in_parts() {
+    const ABORTS: i16 = 4_200;
+    let world = Rc::new(World::new(1, Faults::none()));
+    let node = world.add_node();
+    let settings =
+        ["log.retention.check.interval.ms", "log.cleaner.backoff.ms"].map(|name| (name.into(), "500".into()));
+    let config = NodeConfig { settings: Settings::new(1, settings.into()).expect("valid"), ..TestNode::config(1) };
+    let broker = Broker::start(world.clone(), node, config, 1, &[("segment.ms", "9000000000000")]);
+    let produce = |id, epoch, sequence, value: &str| {
+        let guard = match broker.verify(0, (id, epoch), sequence) {
+            Verification::NeedsCoordinator(guard) => Some(guard),
+            _ => None,
+        };
+        let producer = Producer { id, epoch, sequence, transactional: true, open: BTreeMap::new() };
+        assert_eq!(broker.produce(&producer, value, guard).0, ErrorCode::None);
+    };
+    produce(1, 0, 0, "key-committed");
+    assert_eq!(broker.write_marker(0, (1, 1), true), ErrorCode::None);
+    produce(2, 0, 0, "key-first");
+    let padding = format!("key-{}", "x".repeat(500));
+    for epoch in 0..ABORTS {
+        produce(3, epoch, 0, &padding);
+        assert_eq!(broker.write_marker(0, (3, epoch + 1), false), ErrorCode::None);
+    }
+    produce(2, 0, 1, "key-last");
+    assert_eq!(broker.write_marker(0, (2, 1), false), ErrorCode::None);
+    let committed = BTreeMap::from([(0, "key-committed".to_owned())]);
+    assert_eq!(broker.consume_committed(), committed);
+    let original = "/t-0/00000000000000000000.txnindex";
+    let compacted = "/t-0/00000000000000000000.1.txnindex";
+    // The first batch has the transactions written to their segment, and the second one starts a new segment.
+    for key in [b"a", b"b"] {
+        let mut batch = BatchBuilder::new();
+        batch.append(0, Some(key), Some(&[0; 600_000]), &[]);
+        assert_eq!(broker.append_one(broker.id(0), &batch), ErrorCode::None);
+        world.run_for(Duration::from_secs(5));
+        broker.set_topic_config("segment.bytes", "1048576");
+    }
+    let before = files(&world, node, original).into_values().next().expect("the first segment has an index");
+    assert_eq!(before.len(), (ABORTS as usize + 1) * 34);
+    broker.set_topic_config("cleanup.policy", "compact");
+    world.run_for(Duration::from_secs(10));
+    assert!(files(&world, node, compacted).into_values().eq([before]), "the markers stay until their horizon");
+    let records = broker.read(0, false).records;
+    let batches = records.iter().flat_map(|bytes| wire::record::batches(bytes)).flatten();
+    let with_records = batches.filter(|batch| !batch.attributes().is_control() && batch.record_count() > 0);
+    assert_eq!(Vec::from_iter(with_records.map(|batch| batch.base_offset())), [0]);
+    assert_eq!(broker.consume_committed().first_key_value(), committed.first_key_value());
+    assert_eq!(broker.consume_committed().len(), 3);
+}
+
 #[test]
 fn lost_transaction_index_is_rebuilt_identically() {
     for seed in 0..4 {

@@ -26,7 +26,8 @@ use std::path::Path;
 use bytes::Bytes;
 use engine_runtime::io::{BYTES_PER_COST, Io, SharedRateLimiter, YieldBudget};
 use engine_runtime::limits::{SEGMENT_WRITE_BYTES, disk_full_threshold};
-use engine_runtime::memory::{Class, MemoryBudget};
+use engine_runtime::memory::heap::map_bytes;
+use engine_runtime::memory::{Class, MemoryBudget, Reservation};
 use engine_runtime::stats::DiskWork;
 use keys::OffsetMap;
 use throttle::Throttle;
@@ -45,6 +46,7 @@ use crate::log::partition::reader::{self, OpenSegments};
 use crate::log::partition::{Log, SharedLog, directory};
 use crate::log::producers::aborted::AbortedTransaction;
 use crate::log::segment::chunk::Chunk;
+use crate::log::segment::transaction_index::appender::IndexAppender;
 use crate::log::segment::trash::Trash;
 use crate::log::segment::{ActiveSegment, IndexWriteOutcome, Segment};
 
@@ -217,12 +219,12 @@ struct RewriteState {
     /// The earliest delete horizon of the retained tombstones and abort markers; `i64::MAX` if there is none.
     horizon_ms: i64,
     /// The aborted transactions whose markers remain in the compacted segment.
-    aborted: Vec<AbortedTransaction>,
+    aborted: IndexAppender,
 }
 
 impl RewriteState {
     fn new(is_changed: bool) -> RewriteState {
-        RewriteState { is_changed, tombstones_removed: 0, horizon_ms: i64::MAX, aborted: Vec::new() }
+        RewriteState { is_changed, tombstones_removed: 0, horizon_ms: i64::MAX, aborted: IndexAppender::default() }
     }
 
     fn record_horizon(&mut self, horizon_ms: Option<i64>) {
@@ -233,25 +235,55 @@ impl RewriteState {
 /// Tracks which transactions were aborted and which still have records, while batches are scanned in offset order. The
 /// scan may skip batches.
 struct TransactionTracker {
-    /// Aborted transactions that the scan has not reached yet, sorted by first offset.
+    /// The aborted transactions of the current read that the scan has not reached yet, sorted by first offset.
     upcoming: VecDeque<AbortedTransaction>,
     /// Aborted transactions that the scan has reached, by producer id. The flag is true once one of their batches has
     /// been seen.
     aborted: BTreeMap<i64, (AbortedTransaction, bool)>,
     committed: BTreeSet<i64>,
+    held: Reservation,
 }
 
 impl TransactionTracker {
-    fn new(aborted: &[AbortedTransaction]) -> TransactionTracker {
-        let mut upcoming = aborted.to_vec();
-        upcoming.sort_by_key(|transaction| transaction.first_offset);
-        TransactionTracker { upcoming: upcoming.into(), aborted: BTreeMap::new(), committed: BTreeSet::new() }
+    fn new(memory: &MemoryBudget) -> TransactionTracker {
+        TransactionTracker {
+            upcoming: VecDeque::new(),
+            aborted: BTreeMap::new(),
+            committed: BTreeSet::new(),
+            held: memory.empty_reservation(Class::Compaction),
+        }
+    }
+
+    /// Loads the aborted transactions of `bytes`, which are the next batches of the scan.
+    async fn load(&mut self, context: &CleanerContext<'_>, log: &SharedLog, bytes: &[u8]) -> io::Result<()> {
+        let is_relevant =
+            |batch: &BatchView<'_>| batch.attributes().is_transactional() || batch.attributes().is_control();
+        let relevant = batches(bytes).map_while(Result::ok).filter(is_relevant);
+        let offsets = relevant.map(|batch| batch.base_offset()..batch.last_offset() + 1);
+        let Some(mut offsets) = offsets.reduce(|all, next| all.start..next.end) else { return Ok(()) };
+        // These bugs need the entries of the segments that the scan has skipped.
+        if planted!(AbortOutlivesMarker) {
+            offsets.start = 0;
+        }
+        if planted!(AbortEntryMisplaced) {
+            offsets.start = 0;
+        }
+        let mut found =
+            reader::aborted_transactions(context.io, log, context.opened, offsets.start, offsets.end).await?;
+        found.sort_by_key(|transaction| transaction.first_offset);
+        self.upcoming = found.into();
+        self.held.force_resize(self.upcoming.capacity() * size_of::<AbortedTransaction>() + map_bytes(&self.aborted));
+        Ok(())
     }
 
     fn advance_to(&mut self, last_offset: i64) {
         while let Some(transaction) = self.upcoming.front().copied().filter(|next| next.first_offset <= last_offset) {
             self.upcoming.pop_front();
-            self.aborted.insert(transaction.producer_id, (transaction, false));
+            // A transaction that spans several reads is loaded with each of them.
+            let known = self.aborted.get(&transaction.producer_id);
+            let is_seen =
+                known.is_some_and(|(known, is_seen)| *is_seen && known.last_offset == transaction.last_offset);
+            self.aborted.insert(transaction.producer_id, (transaction, is_seen));
         }
     }
 
@@ -325,7 +357,6 @@ impl<'a> CompactionPass<'a> {
         log: &'a SharedLog,
         plan: CompactionPlan,
     ) -> io::Result<CompactionPass<'a>> {
-        let start = plan.segments[0].base_offset;
         let end = plan.segments[plan.segments.len() - 1].end_offset;
         let mut leaves_holes = plan.dirty_from.is_some();
         if planted!(HolesAfterThePass) {
@@ -335,7 +366,6 @@ impl<'a> CompactionPass<'a> {
             log.borrow_mut().raise_compaction_bounds(end);
         }
         directory::check_ownership(context.io, log).await?;
-        let aborted = reader::aborted_transactions(context.io, log, context.opened, start, end).await?;
         let mut pass = CompactionPass {
             context,
             log,
@@ -349,7 +379,7 @@ impl<'a> CompactionPass<'a> {
             advances_settled: false,
             first_skipped: i64::MAX,
             rest: VecDeque::new(),
-            transactions: TransactionTracker::new(&aborted),
+            transactions: TransactionTracker::new(context.memory),
             keys: OffsetMap::new(
                 context.io,
                 context.memory.empty_reservation(Class::Compaction),
@@ -363,7 +393,7 @@ impl<'a> CompactionPass<'a> {
         };
         if let Some(dirty_from) = plan.dirty_from {
             let mapped_to = pass.build_offset_map(&plan.segments, dirty_from).await?;
-            pass.transactions = TransactionTracker::new(&aborted);
+            pass.transactions = TransactionTracker::new(context.memory);
             pass.mapped_to = Some(mapped_to);
             pass.advances_settled = dirty_from <= pass.settled.max(log.borrow().log_start_offset());
         }
@@ -384,7 +414,7 @@ impl<'a> CompactionPass<'a> {
             let log = self.log.borrow();
             segment.end_offset <= log.log_start_offset() && !log.has_segment(segment.name())
         };
-        self.rest.retain(|segment| !is_deleted(segment));
+        while self.rest.pop_front_if(|segment| is_deleted(segment)).is_some() {}
         let group = next_group(&mut self.rest, self.log.borrow().config().segment_bytes, self.mapped_to.is_some());
         if !group.is_empty() {
             // The log may have been truncated, or its topic deleted.
@@ -418,8 +448,8 @@ impl<'a> CompactionPass<'a> {
         Scan::open(self.context.io, self.context.opened, &dir, segment, DiskWork::Compaction).await
     }
 
-    /// Returns the next batches of `scan`. Corruption below the log start offset is skipped, because no consumer or
-    /// follower can read those records.
+    /// Returns the next batches of `scan`, and loads their aborted transactions. Corruption below the log start offset
+    /// is skipped, because no consumer or follower can read those records.
     async fn read_next(&mut self, scan: &mut Scan) -> io::Result<Option<Bytes>> {
         scan.work = self.throttle.work();
         loop {
@@ -430,6 +460,10 @@ impl<'a> CompactionPass<'a> {
                         && scan.skip_corrupt() =>
                 {
                     self.group.is_changed = true;
+                }
+                Ok(Some(bytes)) => {
+                    self.transactions.load(self.context, self.log, &bytes).await?;
+                    return Ok(Some(bytes));
                 }
                 read => return read,
             }
@@ -511,6 +545,7 @@ impl<'a> CompactionPass<'a> {
         // A compacted segment never keeps generation 0. That is how an offset gap left by compaction is distinguished
         // from corruption.
         self.group = RewriteState::new(group.len() > 1 || first.generation == 0);
+        self.log.borrow_mut().obsolete_segments().add([into.name()]);
         let written = self.write(group, into.clone(), &dir).await?;
         let new = written.map(|written| Segment { sealed: true, horizon_ms: self.group.horizon_ms, ..written });
         self.stats.read_bytes += group.iter().map(|segment| segment.size).sum::<u64>();
@@ -546,6 +581,7 @@ impl<'a> CompactionPass<'a> {
                     self.throttle.step(batch.total_size()).await;
                     let cleaned = self.clean(&batch).await?;
                     self.group.is_changed |= !matches!(cleaned, CleanedBatch::Whole);
+                    self.group.aborted.write_if_full(self.context.io, dir, &mut active.segment).await?;
                     let at = waiting.len();
                     // A large batch is written from where it is.
                     let mut large = None;
@@ -586,7 +622,7 @@ impl<'a> CompactionPass<'a> {
         if active.segment.size == 0 {
             return Ok(None);
         }
-        active.add_aborted(&self.group.aborted);
+        self.group.aborted.finish(self.context.io, dir, &mut active.segment).await?;
         active.extend_to(group[group.len() - 1].end_offset);
         let seal = active.prepare_seal();
         if planted!(CompactedBeforeFlush) {
@@ -687,7 +723,9 @@ impl<'a> CompactionPass<'a> {
             }
             return Ok(CleanedBatch::Nothing);
         }
-        self.group.aborted.extend(aborted);
+        if let Some(aborted) = aborted {
+            self.group.aborted.push(aborted);
+        }
         // Commit markers do not schedule a pass. The next full pass removes them.
         let schedules_pass = aborted.is_some();
         match batch.delete_horizon_ms() {

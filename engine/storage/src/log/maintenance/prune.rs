@@ -4,7 +4,10 @@
 //! that, and only then are the files removed. A crash before the last step, or between creating a segment and
 //! checkpointing it, leaves orphans that are removed after the next startup. This module does not decide where a log
 //! starts.
+//!
+//! The log remembers the names of the segments that it has dropped, so its directory is listed only now and then.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
@@ -15,8 +18,8 @@ use crate::log::partition::activity::Activity;
 use crate::log::partition::directory::{self, PartitionMetadataFile};
 use crate::log::partition::open_files::OpenFileSlots;
 use crate::log::partition::{Log, SharedLog};
+use crate::log::segment::SegmentName;
 use crate::log::segment::trash::Trash;
-use crate::log::segment::{Segment, SegmentName};
 
 /// Removes orphan files: the files of segments that are no longer part of the log. Returns true if none remain.
 ///
@@ -56,36 +59,48 @@ pub(crate) async fn remove_orphan_files(
     if guard.is_none() || !log.borrow().are_removals_checkpointed() {
         return Ok(false);
     }
-    let (dir, known) = {
-        let log = log.borrow();
-        let known: Vec<SegmentName> = log.segments().iter().map(Segment::name).collect();
-        (log.dir().clone(), known)
-    };
-    match remove_all_but(io, trash, &dir, log, &known, until).await {
+    match remove_obsolete(io, trash, log, until).await {
         Ok(true) => truncation::remove_excess(io, log).await.map(|()| true),
-        unfinished => unfinished,
+        Ok(false) => Ok(false),
+        Err(error) => {
+            log.borrow_mut().obsolete_segments().request_listing();
+            Err(error)
+        }
     }
 }
 
-async fn remove_all_but(
-    io: &Io,
-    trash: &Trash,
-    dir: &Path,
-    log: &SharedLog,
-    known: &[SegmentName],
-    until: Instant,
-) -> io::Result<bool> {
-    let mut orphans = orphan_files(io, dir, log, |name| known.binary_search(&name).is_ok()).await?;
+/// Removes the files of the segments that the log does not have now. No durable checkpoint may list such a segment.
+async fn remove_obsolete(io: &Io, trash: &Trash, log: &SharedLog, until: Instant) -> io::Result<bool> {
+    let dir = log.borrow().dir().clone();
+    let count = log.borrow().segments().len();
+    let names = log.borrow_mut().obsolete_segments().take(count);
+    // The names are compared before the first wait, because retention may drop more segments during it.
+    let mut orphans = match names {
+        Some(mut names) => {
+            names.retain(|name| !log.borrow().has_segment(*name));
+            let files = names.iter().flat_map(|name| directory::SEGMENT_FILES.map(|extension| name.file(extension)));
+            if_owned(io, &dir, log, files.rev().collect()).await?
+        }
+        None => {
+            let known: Vec<SegmentName> = log.borrow().segments().iter().map(|segment| segment.name()).collect();
+            orphan_files(io, &dir, log, |name| known.binary_search(&name).is_ok()).await?
+        }
+    };
     if orphans.is_empty() {
         return Ok(true);
     }
     while let Some(name) = orphans.pop() {
-        trash.remove_file(io, &dir.join(name)).await?;
+        match trash.remove_file(io, &dir.join(name)).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            removed => removed?,
+        }
         if io.now() >= until {
             break;
         }
     }
-    io.sync_dir(dir).await.map(|()| orphans.is_empty())
+    let left = BTreeSet::from_iter(orphans.iter().filter_map(|name| directory::segment_of(name)));
+    log.borrow_mut().obsolete_segments().put_back(left);
+    io.sync_dir(&dir).await.map(|()| orphans.is_empty())
 }
 
 /// Lists the segment files in `dir` that the log no longer uses: those for which `is_known` returns false. The list is
@@ -97,8 +112,12 @@ pub(super) async fn orphan_files(
     is_known: impl Fn(SegmentName) -> bool,
 ) -> io::Result<Vec<String>> {
     let names = io.read_dir(dir).await?.into_iter().map(|entry| entry.name);
-    let orphans: Vec<_> =
-        names.filter(|name| directory::segment_of(name).is_some_and(|name| !is_known(name))).collect();
+    let orphans = names.filter(|name| directory::segment_of(name).is_some_and(|name| !is_known(name)));
+    if_owned(io, dir, log, orphans.collect()).await
+}
+
+/// Returns `orphans`, or nothing if the directory belongs to a partition other than that of `log`.
+async fn if_owned(io: &Io, dir: &Path, log: &SharedLog, orphans: Vec<String>) -> io::Result<Vec<String>> {
     let id = log.borrow().id;
     if !orphans.is_empty() && PartitionMetadataFile::read(io, dir).await?.belongs_to_other(id) {
         tracing::warn!(

@@ -142,8 +142,9 @@ async fn repair_transaction_index(io: &Io, log: &SharedLog, end_offset: i64) -> 
         let count = log.segments().partition_point(|segment| segment.end_offset <= end_offset);
         (log.dir().to_owned(), log.segments()[..count].to_vec())
     };
-    let has_index = segments.last().is_some_and(|segment| segment.sealed && segment.aborted > 0);
-    if has_index {
+    if let Some(segment) = segments.last().filter(|segment| segment.sealed)
+        && !transaction_index::is_intact(io, &dir, segment).await?
+    {
         transaction_index::load_or_rebuild(io, &dir, &segments).await?;
     }
     Ok(())

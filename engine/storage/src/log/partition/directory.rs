@@ -27,7 +27,7 @@ pub(crate) const PARTITION_METADATA: &str = "partition.metadata";
 const PARTITION: &str = "partition: ";
 const MOVES: &str = "moves: ";
 /// The file extensions of a segment's files.
-const SEGMENT_FILES: [&str; 5] = ["log", "index", "txnindex", "producers", "log.deleted"];
+pub(in crate::log) const SEGMENT_FILES: [&str; 5] = ["log", "index", "txnindex", "producers", "log.deleted"];
 /// Name of the file in a partition directory in which Kafka stores the leader epoch history.
 const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
 

@@ -21,6 +21,7 @@ pub(crate) mod drain;
 pub(crate) mod gaps;
 pub(crate) mod lag;
 mod log;
+pub(crate) mod obsolete;
 pub(crate) mod open_files;
 pub mod reader;
 pub(crate) mod remote;

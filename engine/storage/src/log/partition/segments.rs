@@ -6,6 +6,8 @@
 use std::io;
 use std::ops::Deref;
 
+use super::Log;
+use super::obsolete::ObsoleteSegments;
 use super::open_files::OpenFileSlot;
 use crate::log::segment::{ActiveSegment, Segment, SegmentName};
 
@@ -31,6 +33,14 @@ pub(crate) struct Segments {
     /// these permits, called slots, to cap its open files.
     pub(super) slot: Option<OpenFileSlot>,
     outdated: Outdated,
+    obsolete: ObsoleteSegments,
+}
+
+impl Log {
+    /// Returns the segments whose files the next pruning must look for.
+    pub(in crate::log) fn obsolete_segments(&mut self) -> &mut ObsoleteSegments {
+        &mut self.segments.obsolete
+    }
 }
 
 impl Deref for Segments {
@@ -44,7 +54,7 @@ impl Deref for Segments {
 impl Segments {
     /// Creates the list from checkpointed metadata, with no files open.
     pub(super) fn restore(list: Vec<Segment>) -> Segments {
-        Segments { list, active: None, slot: None, outdated: Outdated::No }
+        Segments { list, active: None, slot: None, outdated: Outdated::No, obsolete: ObsoleteSegments::default() }
     }
 
     /// Closes the active segment's files without flushing. The segment then no longer counts against the core's limit
@@ -88,13 +98,17 @@ impl Segments {
 
     /// Returns true if the list contains segment `name`.
     pub(super) fn has(&self, name: SegmentName) -> bool {
-        self.list.iter().any(|segment| segment.name() == name)
+        self.position(name).is_some()
+    }
+
+    fn position(&self, name: SegmentName) -> Option<usize> {
+        self.list.binary_search_by_key(&name, Segment::name).ok()
     }
 
     /// Finds `segments`, a run of consecutive segments copied from this list earlier, and returns the index of the
     /// first. Returns `None` if any of them has since been removed or has changed its end offset.
     pub(super) fn index_of(&self, segments: &[Segment]) -> Option<usize> {
-        let at = self.list.iter().position(|segment| segment.name() == segments[0].name())?;
+        let at = self.position(segments[0].name())?;
         // Truncation shortens a segment without changing its name.
         let is_same =
             |(now, then): (&Segment, &Segment)| now.name() == then.name() && now.end_offset == then.end_offset;
@@ -107,6 +121,7 @@ impl Segments {
         if planted!(OlderGenerationSurvives) {
             new = old.first().cloned();
         }
+        self.obsolete.add(old.iter().map(Segment::name));
         self.list.splice(at..at + old.len(), new);
         self.outdated = Outdated::Yes;
     }
@@ -136,6 +151,7 @@ impl Segments {
             return None;
         }
         self.outdated = Outdated::Yes;
+        self.obsolete.add(self.list[..count].iter().map(Segment::name));
         Some(self.list.drain(..count).map(|segment| segment.size).sum())
     }
 
@@ -145,6 +161,7 @@ impl Segments {
         let count = self.list.iter().position(|segment| segment.name() == first_removed);
         self.list.truncate(count.expect("segments above the truncation offset are not removed concurrently"));
         self.list.extend(last);
+        self.obsolete.request_listing();
         self.close();
         self.outdated = Outdated::Yes;
     }
@@ -216,6 +233,7 @@ impl Segments {
     pub(super) fn abandon_last(&mut self, partition: &str, reason: &io::Error) {
         self.keep_pending_ranges();
         self.active = None;
+        self.obsolete.request_listing();
         let Some(last) = self.list.last().cloned() else { return };
         tracing::error!(
             %partition,

@@ -48,7 +48,7 @@ const NAME_DIGITS: usize = 20;
 impl SegmentName {
     /// Returns the segment's file name, `<base offset>.<extension>` as in Kafka. If compaction has rewritten the
     /// segment `n` times, the name is `<base offset>.<n>.<extension>`, which Kafka's tools still accept.
-    fn file(self, extension: &str) -> String {
+    pub(in crate::log) fn file(self, extension: &str) -> String {
         match self.generation {
             0 => format!("{:020}.{extension}", self.base_offset),
             generation => format!("{:020}.{generation}.{extension}", self.base_offset),

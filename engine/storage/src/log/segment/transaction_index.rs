@@ -9,13 +9,15 @@
 //! (`rebuild`). Entries for markers that are not in a segment file yet are rebuilt from the journal. This module does
 //! not track producer state.
 
+pub(crate) mod appender;
+pub(crate) mod pages;
 pub(crate) mod rebuild;
 
 use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
-use engine_runtime::io::buffer::{Buffer, round_down, round_up};
+use engine_runtime::io::buffer::{Buffer, round_down};
 use engine_runtime::io::fault::DiskFault;
 use engine_runtime::io::{Io, OpenMode};
 
@@ -157,7 +159,7 @@ pub(crate) async fn load_or_rebuild(io: &Io, dir: &Path, segments: &[Segment]) -
 }
 
 /// Returns true if `error` means that a file is missing, corrupt or unreadable.
-fn is_loss(error: &io::Error) -> bool {
+pub(crate) fn is_loss(error: &io::Error) -> bool {
     DiskFault::is_file_error(error)
 }
 
@@ -169,17 +171,26 @@ async fn load(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Vec<AbortedT
     if segment.aborted == 0 {
         return Ok(Vec::new());
     }
-    let length = segment.aborted as usize * ENTRY_BYTES;
     let path = segment.transaction_index_path(dir);
-    let corrupt =
-        || io::Error::new(io::ErrorKind::InvalidData, format!("the transaction index {} is corrupt", path.display()));
     let file = io.open(&path, OpenMode::Read).await?;
-    let read = file.read_at(0, round_up(length)).await?;
-    let mut bytes = read.get(..length).ok_or_else(corrupt)?;
-    if crc32c::crc32c(bytes) != segment.aborted_crc {
-        return Err(corrupt());
+    let bytes = pages::read_entries(&file, &path, 0..segment.aborted as usize).await?;
+    decode_verified(&bytes, segment.aborted_crc).ok_or_else(|| corrupt(&path))
+}
+
+/// Decodes whole entries. Returns `None` if their CRC-32C is not `crc`, or if one is malformed.
+fn decode_verified(mut bytes: &[u8], crc: u32) -> Option<Vec<AbortedTransaction>> {
+    if crc32c::crc32c(bytes) != crc {
+        return None;
     }
-    (0..segment.aborted).map(|_| AbortedTransaction::decode(&mut bytes)).collect::<Option<_>>().ok_or_else(corrupt)
+    let mut entries = Vec::with_capacity(bytes.len() / ENTRY_BYTES);
+    while !bytes.is_empty() {
+        entries.push(AbortedTransaction::decode(&mut bytes)?);
+    }
+    Some(entries)
+}
+
+fn corrupt(path: &Path) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("the transaction index {} is corrupt", path.display()))
 }
 
 /// Returns true if the segment's transaction index file has the entry count and checksum that the checkpoint recorded
@@ -188,7 +199,7 @@ async fn load(io: &Io, dir: &Path, segment: &Segment) -> io::Result<Vec<AbortedT
 /// # Errors
 /// On resource exhaustion, such as running out of file descriptors or memory.
 pub async fn is_intact(io: &Io, dir: &Path, segment: &Segment) -> io::Result<bool> {
-    match load(io, dir, segment).await {
+    match pages::Summary::read(io, dir, segment).await {
         Err(error) if is_loss(&error) => Ok(false),
         loaded => loaded.map(|_| true),
     }

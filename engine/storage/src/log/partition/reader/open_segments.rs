@@ -1,6 +1,6 @@
 //! One core's segments that are open for reading, and the permits to open more.
 
-use std::cell::{Cell, OnceCell, RefCell};
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -11,6 +11,7 @@ use engine_runtime::io::{File, Io};
 use engine_runtime::limits::{DISK_READ_BYTES, SegmentDescriptors};
 use engine_runtime::memory::{Class, MemoryBudget, Reservation};
 
+use super::aborted::AbortedCache;
 use super::in_flight::DiskLimits;
 use super::oversized::OversizedReads;
 use super::read_ahead::{self, ReadAhead};
@@ -18,7 +19,6 @@ use super::read_cache::ReadCache;
 use crate::log::PartitionId;
 use crate::log::journal::device::Device;
 use crate::log::partition::{SharedLog, directory};
-use crate::log::producers::aborted::AbortedTransaction;
 use crate::log::segment::offset_index::ChecksumRange;
 use crate::log::segment::{Segment, SegmentName};
 
@@ -30,13 +30,12 @@ pub(super) struct Key {
     size: u64,
     closed_ranges: u32,
     open_range: Option<ChecksumRange>,
-    aborted: u32,
 }
 
 impl Key {
     pub(super) fn new(id: PartitionId, segment: &Segment) -> Key {
-        let Segment { size, ranges: closed_ranges, open_range, aborted, .. } = *segment;
-        Key { id, name: segment.name(), size, closed_ranges, open_range, aborted }
+        let Segment { size, ranges: closed_ranges, open_range, .. } = *segment;
+        Key { id, name: segment.name(), size, closed_ranges, open_range }
     }
 }
 
@@ -45,8 +44,6 @@ pub(super) struct CachedSegment {
     key: Key,
     pub(super) file: File,
     pub(super) ranges: Rc<Vec<ChecksumRange>>,
-    /// The segment's aborted transactions, loaded on first use.
-    pub(super) aborted: OnceCell<Rc<Vec<AbortedTransaction>>>,
     /// The memory reserved for the segment's index while it is cached.
     _held: Reservation,
 }
@@ -76,6 +73,7 @@ pub(super) struct Cache {
     disks: RefCell<BTreeMap<PathBuf, Rc<DiskLimits>>>,
     pub(super) read_ahead: ReadAhead,
     pub(super) read_cache: ReadCache,
+    pub(super) aborted: AbortedCache,
 }
 
 /// A permit for one disk read to open a segment's files. Released on drop.
@@ -108,6 +106,7 @@ impl OpenSegments {
             disks: RefCell::default(),
             read_ahead: ReadAhead::default(),
             read_cache: ReadCache::new(memory),
+            aborted: AbortedCache::new(memory),
         }))
     }
 
@@ -120,6 +119,7 @@ impl OpenSegments {
     pub(crate) fn invalidate(&self, id: PartitionId) {
         self.0.opened.borrow_mut().retain(|opened| opened.key.id != id);
         self.0.invalidations.update(|count| count + 1);
+        self.0.aborted.invalidate(id);
         read_ahead::invalidate(self, id);
     }
 
@@ -177,8 +177,7 @@ impl OpenSegments {
         Some(opened)
     }
 
-    /// Caches a segment in place of its other states, and evicts other segments as necessary. The segment is not cached
-    /// if its index does not fit even then.
+    /// Caches a segment in place of its other states, and evicts other segments as necessary.
     pub(super) fn put(&self, key: Key, file: File, ranges: Rc<Vec<ChecksumRange>>) {
         let mut cache = self.0.opened.borrow_mut();
         cache.retain(|opened| opened.key.id != key.id || opened.key.name != key.name);
@@ -186,12 +185,17 @@ impl OpenSegments {
             cache.pop_front();
         }
         let mut held = self.0.memory.empty_reservation(Class::Indexes);
-        while !held.try_grow(ranges.capacity() * size_of::<ChecksumRange>()) {
-            if cache.pop_front().is_none() {
-                return;
-            }
+        held.force_resize(ranges.capacity() * size_of::<ChecksumRange>());
+        cache.push_back(Rc::new(CachedSegment { key, file, ranges, _held: held }));
+        drop(cache);
+        self.trim_segments();
+    }
+
+    /// Evicts segments until all cached indexes are within their limit. The most recently used segment always stays.
+    pub(super) fn trim_segments(&self) {
+        let mut cache = self.0.opened.borrow_mut();
+        while cache.len() > 1 && self.0.memory.used(Class::Indexes) > self.0.memory.limit(Class::Indexes) {
+            cache.pop_front();
         }
-        let aborted = OnceCell::new();
-        cache.push_back(Rc::new(CachedSegment { key, file, ranges, aborted, _held: held }));
     }
 }

@@ -4,14 +4,16 @@
 //! exactly the stored ACLs. Super users and the default for resources without ACLs are left to the authorizer.
 
 mod host;
+mod writers;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use engine_runtime::link::field::{fields, sent_as, variants};
 pub use host::Host;
+use writers::TopicWriters;
 
 use crate::Map;
 use crate::quotas::address;
@@ -195,6 +197,12 @@ impl Defect {
 }
 
 impl AclRule {
+    /// Returns a rule that sorts before all others of `principal`.
+    fn first_of(principal: &str) -> AclRule {
+        let principal = principal.to_owned();
+        AclRule { principal, host: String::new(), operation: Operation::All, permission: Permission::Deny }
+    }
+
     /// Returns true if the rule allows access from an address range, which has no effect at level 1.
     pub fn is_range_grant(&self) -> bool {
         self.permission == Permission::Allow && matches!(Host::parse(&self.host), Host::Range(..))
@@ -343,6 +351,7 @@ impl<'a> Client<'a> {
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Acls {
     patterns: BTreeMap<(ResourceType, PatternType), RulesByName>,
+    writers: TopicWriters,
     count: usize,
     defect_count: usize,
 }
@@ -417,6 +426,7 @@ impl Acls {
             .expect("the resource is missing from the ACL index right after it was inserted");
         let host = Host::parse(&binding.rule.host);
         if Arc::make_mut(rules).insert(binding.rule.clone(), host).is_none() {
+            self.writers.insert(binding, host);
             self.count += 1;
             self.defect_count += usize::from(Defect::of_parsed(&binding.rule.principal, host).is_some());
         }
@@ -428,6 +438,7 @@ impl Acls {
         let Some(names) = self.patterns.get_mut(&(resource.kind, resource.pattern)) else { return };
         let Some(rules) = names.get_mut(&resource.name) else { return };
         if let Some(host) = Arc::make_mut(rules).remove(&binding.rule) {
+            self.writers.remove(binding);
             self.count -= 1;
             self.defect_count -= usize::from(Defect::of_parsed(&binding.rule.principal, host).is_some());
         }
@@ -461,52 +472,46 @@ impl Acls {
         let wildcard = literal.and_then(|names| names.get(WILDCARD)).filter(|_| name != WILDCARD);
         let prefixed = self.patterns.get(&(kind, PatternType::Prefixed));
         let prefixes = prefixed.map(|names| prefixes_of(names, name)).unwrap_or_default();
-        exact.into_iter().chain(wildcard).chain(prefixes).map(|rules| &**rules)
+        exact.into_iter().chain(wildcard).chain(prefixes.into_iter().map(|(_, rules)| rules)).map(|rules| &**rules)
     }
 
-    /// Returns true if `subject` may perform `operation` on at least one resource of the type, that is, if some allow
-    /// pattern is not covered by a deny pattern (Kafka's `Authorizer.authorizeByResourceType`).
-    pub fn allows_on_any(&self, subject: Subject<'_>, kind: ResourceType, operation: Operation) -> bool {
+    /// Returns true if `subject` may write to at least one topic, that is, if some allow pattern is not covered by a
+    /// deny pattern (Kafka's `Authorizer.authorizeByResourceType`).
+    pub fn allows_write_on_any_topic(&self, subject: Subject<'_>) -> bool {
         let client = Client::new(subject);
-        let applies = |(rule, host): (&AclRule, &Host), permission| {
-            rule.permission == permission
-                && client.is_subject_of(rule, *host)
-                && (rule.operation == Operation::All || rule.operation == operation)
-        };
-        let patterns = |pattern, permission| {
-            let names = self.patterns.get(&(kind, pattern)).into_iter().flatten();
-            names
-                .filter(move |(_, rules)| rules.iter().any(|rule| applies(rule, permission)))
-                .map(|(name, _)| name.as_str())
-        };
-        let denied: BTreeSet<&str> = patterns(PatternType::Literal, Permission::Deny).collect();
-        let denied_prefixes: BTreeSet<&str> = patterns(PatternType::Prefixed, Permission::Deny).collect();
-        if denied.contains(WILDCARD) {
+        let names = |pattern| self.patterns.get(&(ResourceType::Topic, pattern));
+        let denies = |rules: &Rules| evaluate(rules, client, Operation::Write) == Some(Permission::Deny);
+        let is_denied =
+            |name: &str| names(PatternType::Literal).and_then(|it| it.get(name)).is_some_and(|it| denies(it));
+        if is_denied(WILDCARD) {
             return false;
         }
-        // Without the prefixes that extend another one, only the nearest smaller prefix can match a name.
-        let mut shortest: Vec<&str> = denied_prefixes.into_iter().collect();
-        shortest.dedup_by(|longer, shorter| longer.starts_with(*shorter));
-        let has_denied_prefix = |name: &str| {
-            let smaller = &shortest[..shortest.partition_point(|prefix| *prefix <= name)];
-            smaller.last().is_some_and(|prefix| name.starts_with(prefix))
-        };
-        let by_name = |name: &str| name == WILDCARD || !denied.contains(name) && !has_denied_prefix(name);
-        patterns(PatternType::Literal, Permission::Allow).any(by_name)
-            || patterns(PatternType::Prefixed, Permission::Allow).any(|prefix| !has_denied_prefix(prefix))
+        // The patterns are sorted, so the denied prefix of one often covers the next.
+        let mut denied_prefix: Option<&str> = None;
+        self.writers.patterns_of(client).any(|(pattern, name)| {
+            let is_literal = *pattern == PatternType::Literal;
+            if is_literal && name == WILDCARD {
+                return true;
+            }
+            if denied_prefix.is_none_or(|prefix| !name.starts_with(prefix)) {
+                let prefixes = names(PatternType::Prefixed).map(|names| prefixes_of(names, name)).unwrap_or_default();
+                denied_prefix = prefixes.into_iter().rfind(|(_, rules)| denies(rules)).map(|(prefix, _)| prefix);
+            }
+            denied_prefix.is_none() && !(is_literal && is_denied(name))
+        })
     }
 }
 
-/// Returns the values whose keys are prefixes of `name`, longest key first. To avoid scanning the whole map, it
+/// Returns the entries whose keys are prefixes of `name`, longest key first. To avoid scanning the whole map, it
 /// searches backwards from `name`. When a key is not a prefix, the search jumps to the part that this key and `name`
 /// have in common.
-fn prefixes_of<'a, V>(names: &'a Map<String, V>, name: &str) -> Vec<&'a V> {
+fn prefixes_of<'a, V>(names: &'a Map<String, V>, name: &str) -> Vec<(&'a str, &'a V)> {
     let mut found = Vec::new();
     let mut upper = Bound::Included(name);
     while let Some((key, value)) = names.range::<str, _>((Bound::Unbounded, upper)).next_back() {
         let common = common_prefix(key, name);
         if common.len() == key.len() {
-            found.push(value);
+            found.push((key.as_str(), value));
             upper = Bound::Excluded(&name[..common.len()]);
         } else {
             upper = Bound::Included(common);
@@ -534,13 +539,7 @@ fn evaluate(rules: &Rules, client: Client<'_>, operation: Operation) -> Option<P
 
 /// Returns the ACL rules for `principal`. `rules` is sorted by principal, so a range lookup finds them.
 fn rules_of<'r>(rules: &'r Rules, principal: &'r str) -> impl Iterator<Item = (&'r AclRule, &'r Host)> {
-    let first = AclRule {
-        principal: principal.to_owned(),
-        host: String::new(),
-        operation: Operation::All,
-        permission: Permission::Deny,
-    };
-    rules.range(first..).take_while(move |(rule, _)| rule.principal == principal)
+    rules.range(AclRule::first_of(principal)..).take_while(move |(rule, _)| rule.principal == principal)
 }
 
 /// Returns true if the rule applies to `operation`. Allowing Read, Write, Delete or Alter implies Describe, and
@@ -610,11 +609,11 @@ mod tests {
 
     #[test]
     fn a_range_allows_and_denies() {
-        let rule = |host, permission| acl(PatternType::Literal, "t", ANY_USER, host, Operation::Read, permission);
+        let rule = |host, permission| acl(PatternType::Literal, "t", ANY_USER, host, Operation::Write, permission);
         let decide = |bindings: &[AclBinding]| {
             let acls = set(bindings);
-            let decision = acls.authorize(ANONYMOUS, ResourceType::Topic, "t", Operation::Read);
-            let is_allowed = acls.allows_on_any(ANONYMOUS, ResourceType::Topic, Operation::Read);
+            let decision = acls.authorize(ANONYMOUS, ResourceType::Topic, "t", Operation::Write);
+            let is_allowed = acls.allows_write_on_any_topic(ANONYMOUS);
             assert_eq!(is_allowed, decision == Decision::Allowed);
             decision
         };
@@ -701,7 +700,7 @@ mod tests {
         let keys = ["", "a", "aa", "aab", "aac", "ab", "abc", "abcd", "abd", "b", "é", "éa", "zz"];
         let names: Map<String, &str> = keys.iter().map(|key| ((*key).to_owned(), *key)).collect();
         for name in ["", "a", "aabx", "abcde", "abc", "abd", "b", "c", "éab", "ê", "z", "zzz"] {
-            let mut found: Vec<&str> = prefixes_of(&names, name).into_iter().copied().collect();
+            let mut found: Vec<&str> = prefixes_of(&names, name).into_iter().map(|(_, value)| *value).collect();
             found.sort_unstable();
             let expected: Vec<&str> = keys.into_iter().filter(|key| name.starts_with(key)).collect();
             assert_eq!(found, expected, "{name}");
@@ -712,7 +711,7 @@ mod tests {
     fn allows_on_any_respects_deny_patterns() {
         use Operation::Write;
         use PatternType::{Literal, Prefixed};
-        let any = |bindings: &[AclBinding]| set(bindings).allows_on_any(ANONYMOUS, ResourceType::Topic, Write);
+        let any = |bindings: &[AclBinding]| set(bindings).allows_write_on_any_topic(ANONYMOUS);
         assert!(!any(&[]));
         assert!(any(&[allow(Literal, "t", Write)]));
         assert!(!any(&[allow(Literal, "t", Operation::Read)]));

@@ -2,7 +2,7 @@
 //! anything about it.
 
 use engine_coordinator::group::VisibleTopics;
-use engine_metadata::acls::{ResourceType, Subject};
+use engine_metadata::acls::Subject;
 use engine_metadata::image::MetadataImage;
 use engine_runtime::io::YieldBudget;
 use serde_json::json;
@@ -105,13 +105,13 @@ pub fn allows(broker: &Broker, context: &RequestContext, operation: Operation, r
     }
 }
 
-/// Returns true if the client may perform `operation` on at least one topic. To account for topics that no ACL
+/// Returns true if the client may write to at least one topic. To account for topics that no ACL
 /// mentions, this also checks a placeholder topic named `hardcode`, as Kafka does.
-pub fn allows_on_any_topic(broker: &Broker, context: &RequestContext, operation: Operation) -> bool {
+pub fn allows_write_on_any_topic(broker: &Broker, context: &RequestContext) -> bool {
     let Some(authorizer) = &broker.authorizer else { return true };
     let (acls, subject) = (broker.image().acls.clone(), context.client.subject());
-    acls.allows_on_any(subject, ResourceType::Topic, operation)
-        || authorizer.allows(&acls, subject, operation, Resource::Topic("hardcode"))
+    acls.allows_write_on_any_topic(subject)
+        || authorizer.allows(&acls, subject, Operation::Write, Resource::Topic("hardcode"))
 }
 
 /// Returns a filter for the topics that the client may describe, based on a snapshot of the current ACLs.

@@ -15,7 +15,7 @@ use wire::protocol::messages::init_producer_id::{InitProducerIdRequest, InitProd
 
 use super::verification;
 use crate::broker::Broker;
-use crate::handlers::access::{allows, allows_on_any_topic, authorize};
+use crate::handlers::access::{allows, allows_write_on_any_topic, authorize};
 use crate::limits;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::authorizer::{Operation, Resource};
@@ -57,7 +57,7 @@ fn authorize_producer(
     match request.transactional_id.as_deref() {
         Some(id) => authorize(broker, context, Operation::Write, Resource::TransactionalId(id)),
         None if allows(broker, context, Operation::IdempotentWrite, Resource::Cluster) => Ok(()),
-        None if allows_on_any_topic(broker, context, Operation::Write) => Ok(()),
+        None if allows_write_on_any_topic(broker, context) => Ok(()),
         None => authorize(broker, context, Operation::IdempotentWrite, Resource::Cluster),
     }
 }

@@ -1,5 +1,6 @@
 //! Cluster metadata that the coordinators' unit tests change directly.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -15,6 +16,8 @@ pub(crate) struct TestTopics {
     group_settings: BTreeMap<String, BTreeMap<String, String>>,
     pub assignment_intervals: AssignmentIntervals,
     pub is_below_level_4: bool,
+    /// The number of lookups by name or id.
+    pub lookups: Cell<usize>,
 }
 
 impl TestTopics {
@@ -43,10 +46,12 @@ impl TestTopics {
 
 impl Topics for TestTopics {
     fn get(&self, name: &str) -> Option<TopicInfo> {
+        self.lookups.update(|count| count + 1);
         self.by_name.get(name).copied()
     }
 
     fn name(&self, id: Uuid) -> Option<&str> {
+        self.lookups.update(|count| count + 1);
         self.by_name.iter().find(|(_, topic)| topic.id == id).map(|(name, _)| name.as_str())
     }
 

@@ -114,6 +114,7 @@ impl GroupCoordinator {
                     + super::streams::max_growth(group, request, context.topics)
                     + self.group_bytes(id);
             }
+            GroupRequest::Share(_) if self.is_share_keep_alive(context, request) => return 0,
             GroupRequest::Share(ShareGroupRequest::Heartbeat { request, .. }) => {
                 request.subscribed_topic_names.iter().flatten().map(|name| name.len() + 2).sum()
             }

@@ -86,6 +86,9 @@ impl GroupCoordinator {
             WriteScope::Group(_) if matches!(request, GroupRequest::Heartbeat(_)) => {
                 return self.dispatch(context, ticket, request);
             }
+            WriteScope::Group(_) if self.is_share_keep_alive(context, &request) => {
+                return self.dispatch(context, ticket, request);
+            }
             WriteScope::Group(id) => {
                 let id = id.to_owned();
                 self.try_without_records(context, &id, |groups, context| {

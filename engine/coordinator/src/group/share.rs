@@ -33,7 +33,7 @@ use super::interval::AssignmentIntervals;
 use super::membership::{self, Membership, Protocol, fail};
 use super::records::{impl_conversions, list_partitions};
 use super::{Client, Group, GroupContext, GroupError};
-use crate::Topics;
+use crate::{Context, Topics};
 
 /// The membership and assignments of a share group.
 pub(crate) type ShareGroup = Membership<Share>;
@@ -46,6 +46,17 @@ pub(crate) struct Share {
     /// The partitions for which the share coordinator stores this group's delivery state. `None` if the group has never
     /// recorded any.
     partitions: Option<StatePartitions>,
+    /// The inputs for which a heartbeat last found nothing to initialize or to assign. While they stay the same,
+    /// heartbeats skip that search, which visits every member and partition. A change of `partitions` clears it.
+    settled_for: Option<AssignmentInputs>,
+}
+
+/// Identifies the members, subscriptions and topics that decide which partitions a group initializes and assigns.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct AssignmentInputs {
+    group_epoch: i32,
+    topic_changes: u64,
+    max_record_bytes: usize,
 }
 
 impl Protocol for Share {
@@ -63,6 +74,7 @@ impl Protocol for Share {
     }
 
     fn apply(group: &mut ShareGroup, change: ShareChange) {
+        group.protocol.settled_for = None;
         group.protocol.partitions = match change {
             ShareChange::Partitions(partitions) => Some(partitions),
             ShareChange::PartitionsTombstone => None,
@@ -141,7 +153,9 @@ impl ShareGroup {
             let subscriptions = all - before.metadata.subscribed.len() + after.subscribed.len();
             self.subscribed.check_limits(&[&*after.subscribed], subscriptions)?;
         }
-        let awaits = !is_new && self.awaits_assignment(cx.context.topics);
+        let awaits = !is_new && !self.is_settled(cx.context) && self.awaits_assignment(cx.context.topics);
+        let was_assigned = !awaits && !self.needs_assignment();
+        let inputs = self.assignment_inputs(cx.context);
         let may_assign = self.has_interval_passed(cx)
             || self.has_unwanted_target(cx.context.topics, id, |name| after.subscribed.contains(name));
         self.store_member(cx, id, &sender, after);
@@ -157,7 +171,41 @@ impl ShareGroup {
         response.member_epoch = current.epoch;
         response.assignment = (request.subscribed_topic_names.is_some() || current.assigned != before.current.assigned)
             .then(|| HeartbeatAssignment { topic_partitions: list_partitions!(current.assigned, HeartbeatPartitions) });
-        Ok((response, self.initialize_new(cx)))
+        if self.is_settled(cx.context) {
+            return Ok((response, None));
+        }
+        let initialization = self.initialize_new(cx);
+        // An initialization is retried after a time, without any change of the inputs.
+        if was_assigned && self.protocol.partitions.as_ref().is_none_or(|known| known.initializing.is_empty()) {
+            self.protocol.settled_for = Some(inputs);
+        }
+        Ok((response, initialization))
+    }
+
+    fn assignment_inputs(&self, context: &Context<'_>) -> AssignmentInputs {
+        let topic_changes = context.topics.change_count();
+        AssignmentInputs { group_epoch: self.epoch, topic_changes, max_record_bytes: context.max_record_bytes }
+    }
+
+    fn is_settled(&self, context: &Context<'_>) -> bool {
+        self.protocol.settled_for == Some(self.assignment_inputs(context))
+    }
+
+    /// Returns true if the heartbeat writes no record, and at most extends the session of its member.
+    pub(in crate::group) fn is_keep_alive(
+        &self,
+        context: &Context<'_>,
+        request: &ShareGroupHeartbeatRequest<'_>,
+        client: &Client,
+    ) -> bool {
+        let Some(member) = self.members.get(&*request.member_id) else { return false };
+        request.member_epoch > 0
+            && request.subscribed_topic_names.is_none()
+            && request.rack_id.as_deref().is_none_or(|rack| member.metadata.rack_id.as_deref() == Some(rack))
+            && member.metadata.client == *client
+            && member.current.epoch == self.epoch
+            && !self.topics_changed
+            && self.is_settled(context)
     }
 
     /// Returns true if the target assignment is out of date, because its partitions differ from the assignable ones. A

@@ -16,7 +16,7 @@ use crate::group::membership::{MEMBER_RECORD_OVERHEAD_BYTES, check_record_size};
 use crate::group::share::offsets::Initialization;
 use crate::group::share::offsets::StateDeletion;
 use crate::group::share::{self, Share, ShareGroup};
-use crate::group::{Client, Group, GroupContext, GroupCoordinator, GroupError, GroupReply};
+use crate::group::{Client, Group, GroupContext, GroupCoordinator, GroupError, GroupReply, GroupRequest};
 use crate::{Context, Step, Ticket};
 
 /// A share group request to the group coordinator.
@@ -152,6 +152,13 @@ impl GroupCoordinator {
             }
         };
         step.reply(ticket, GroupReply::Share(reply));
+    }
+
+    /// Returns true if `request` is a ShareGroupHeartbeat that needs neither a record nor memory.
+    pub(in crate::group) fn is_share_keep_alive(&self, context: &Context<'_>, request: &GroupRequest) -> bool {
+        let GroupRequest::Share(ShareGroupRequest::Heartbeat { request, client }) = request else { return false };
+        let Some(Group::Share(group)) = self.groups.get(&*request.group_id) else { return false };
+        group.is_keep_alive(context, request, client)
     }
 
     fn with_share_group<T>(

@@ -103,6 +103,50 @@ fn only_initialized_partitions_are_assigned() {
 }
 
 #[test]
+fn an_idle_heartbeat_neither_searches_nor_copies_the_group() {
+    let mut harness = Harness::new();
+    let initialization = harness.share_heartbeat("a", 0, &["t"]).1.expect("the first join initializes the partitions");
+    harness.initialized(&initialization, true);
+    let joined = (0..50).map(|number| harness.share_epoch(&format!("member-{number}"), 0, &["t"]).0).last();
+    let epoch = harness.share_epoch("a", 1, &[]).0;
+    assert!(Some(epoch) >= joined);
+    harness.share_epoch("a", epoch, &[]);
+    let is_keep_alive = |harness: &mut Harness| {
+        let request = ShareGroupHeartbeatRequest {
+            group_id: "g".into(),
+            member_id: "a".into(),
+            member_epoch: epoch,
+            ..Default::default()
+        };
+        let request = GroupRequest::Share(ShareGroupRequest::Heartbeat { request, client: Client::default() });
+        let mut result = false;
+        harness.step(|coordinator, context| {
+            result = coordinator.is_share_keep_alive(context, &request);
+            Step::default()
+        });
+        result
+    };
+    let records = harness.records();
+    for (has_space, memory_left) in [(true, 0), (false, 0), (true, usize::MAX)] {
+        harness.has_space = has_space;
+        harness.memory_left = memory_left;
+        assert!(is_keep_alive(&mut harness), "only other requests copy the group for a rollback");
+        harness.topics.lookups.set(0);
+        assert_eq!(harness.share_epoch("a", epoch, &[]), (epoch, None));
+        assert!(harness.topics.lookups.get() <= 1, "only the member's own topic is looked up");
+    }
+    assert_eq!(harness.records(), records);
+
+    harness.topics.insert("t", TopicInfo { id: T, partitions: 7 });
+    assert!(!is_keep_alive(&mut harness));
+    let added = harness.share_heartbeat("a", epoch, &[]).1.expect("the added partition is initialized");
+    harness.initialized(&added, true);
+    assert_eq!(harness.share_epoch("a", epoch, &[]).0, epoch + 1, "the added partition is assigned");
+    harness.share_epoch("a", epoch + 1, &[]);
+    assert!(harness.share_heartbeat("a", epoch + 1, &["u"]).1.is_some(), "a new subscription is initialized");
+}
+
+#[test]
 fn assignment_waits_for_the_interval() {
     let mut harness = Harness::new();
     harness.topics.assignment_intervals.share_ms = 1000;

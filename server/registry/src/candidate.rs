@@ -6,6 +6,7 @@ use std::rc::Rc;
 use schemas::{Analysis, Fingerprints, Format, Numbering};
 
 use crate::error::Error;
+use crate::index::Lookup;
 use crate::records::{Setting, Version};
 use crate::request::Parameters;
 use crate::schema::Schema;
@@ -151,14 +152,15 @@ impl<'s> Candidate<'s> {
     }
 
     /// Returns the newest version whose schema passes `test`. A schema without metadata or rules matches a version with
-    /// any, because serializers send neither.
+    /// any, because serializers send neither. `lookups` must find every schema that can pass.
     fn find(
         &self,
         with_deleted: bool,
+        lookups: &[Lookup<'_>],
         test: impl Fn(&Schema) -> Result<bool, Error>,
     ) -> Result<Option<Match<'s>>, Error> {
         let own = &self.schema;
-        for (number, version) in self.state.versions(self.subject, with_deleted).rev() {
+        for (number, version) in self.state.versions_for(self.subject, with_deleted, lookups).into_iter().rev() {
             let stored: &Schema = self.state.schema_of(version);
             if stored.format == own.format && (own.metadata.is_none() || stored.has_metadata_of(own)) && test(stored)? {
                 return Ok(Some(Match { number, version, is_ambiguous: false }));
@@ -168,15 +170,18 @@ impl<'s> Candidate<'s> {
     }
 
     fn find_by_meaning(&self, with_deleted: bool) -> Result<Option<Match<'s>>, Error> {
-        self.find(with_deleted, |stored| Ok(self.has_references_of(stored)? && self.has_meaning_of(stored)?))
+        let analysis = self.analysis()?;
+        let fingerprint = Lookup::Fingerprint(analysis.fingerprints.forms[self.form]);
+        let lookups = [Lookup::Text(&analysis.texts[self.form]), fingerprint, Lookup::Unparsed];
+        self.find(with_deleted, &lookups, |stored| Ok(self.has_references_of(stored)? && self.has_meaning_of(stored)?))
     }
 
     /// Returns the newest version of the subject that has this schema.
     pub(crate) fn find_version(&self, with_deleted: bool) -> Result<Option<Match<'s>>, Error> {
         let own = &self.schema;
         // Most requests repeat a stored text, and need no parser.
-        let by_text =
-            self.find(with_deleted, |stored| Ok(stored.text == own.text && stored.references == own.references))?;
+        let has_text = |stored: &Schema| Ok(stored.text == own.text && stored.references == own.references);
+        let by_text = self.find(with_deleted, &[Lookup::Text(&own.text)], has_text)?;
         let may_skip_entries = self.sender_normalizes && own.text.contains("map_entry");
         if by_text.is_some() && !(may_skip_entries && matches!(self.marked(), Ok(Some(_)))) {
             return Ok(by_text);
@@ -191,7 +196,7 @@ impl<'s> Candidate<'s> {
             // Karapace stores a JSON schema with sorted keys.
             None if own.format == Format::Json => {
                 let [_, sorted] = self.analysis()?.fingerprints.forms;
-                self.find(with_deleted, |stored| {
+                self.find(with_deleted, &[Lookup::Fingerprint(sorted), Lookup::Unparsed], |stored| {
                     let is_sorted_form = |it: Fingerprints| it.forms[0] == sorted;
                     Ok(stored.references == own.references
                         && self.session.fingerprints_of(self.state, stored)?.is_some_and(is_sorted_form))
@@ -231,7 +236,10 @@ impl<'s> Candidate<'s> {
             return Ok(Some(id));
         }
         let own = self.analysis()?.fingerprints;
-        for (id, stored) in self.state.schemas.iter().filter(|(_, stored)| stored.has_attributes_of(&canonical)) {
+        let ids =
+            BTreeSet::from_iter(self.state.index.ids(&[Lookup::Fingerprint(own.forms[self.form]), Lookup::Unparsed]));
+        let schemas = ids.iter().map(|id| (id, &self.state.schemas[id]));
+        for (id, stored) in schemas.filter(|(_, stored)| stored.has_attributes_of(&canonical)) {
             let is_equal = match stored.fingerprints.get() {
                 Some(known) => known.is_some_and(|it| self.is_same(own, it)),
                 None => self.session.parsers.has_spare_time() && self.has_meaning_of(stored)?,

@@ -191,6 +191,7 @@ impl Follower {
         publisher.charge(self.state.bytes).inspect_err(|_| self.reset(started_at, publisher))?;
         self.complete_at = started_at;
         self.has_loaded = true;
+        self.state.index_parsed();
         let view = Arc::new(View { state: self.state.clone(), page: self.page.clone(), leader: self.leader });
         publisher.publish(Some(view.clone()));
         Ok(view)

@@ -19,6 +19,7 @@ mod capacity;
 mod changes;
 mod error;
 mod follower;
+mod index;
 mod queries;
 mod records;
 mod reply;

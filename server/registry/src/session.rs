@@ -145,7 +145,9 @@ impl<'a> Session<'a> {
             Err(ParseError::Invalid(reason)) => Err(reason),
             result => Ok(result?),
         };
-        stored.fingerprints.get_or_init(|| analysis.as_ref().ok().map(|it| it.fingerprints));
+        if stored.fingerprints.set(analysis.as_ref().ok().map(|it| it.fingerprints)).is_ok() {
+            state.index.report_parsed(stored);
+        }
         Ok(analysis)
     }
 

@@ -4,11 +4,13 @@
 //!
 //! Invariant: a schema exists exactly while a version has its id. The indexes list exactly the existing schemas.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use engine::node::schema_log::{Page, RESTORE_KEY, RestoreMarker};
 use rpds::{RedBlackTreeMapSync as Map, RedBlackTreeSetSync as Set};
 
+use crate::index::{Lookup, SCHEMA_INDEX_BYTES, SchemaIndex};
 use crate::records::{COUNTER_KEY, Counter, Fields, Key, Record, Setting, Version};
 use crate::schema::{Name, Schema, SchemaKey};
 
@@ -30,6 +32,7 @@ pub(crate) struct State {
     /// The id, subject and number of each version.
     users: Set<(i32, Name, i32)>,
     guids: Set<([u8; 16], i32)>,
+    pub index: SchemaIndex,
     /// The subject and number of each referenced version, with the id of the schema that refers to it.
     referrers: Set<(Name, i32, i32)>,
     settings: Map<(Setting, Option<Name>), Fields>,
@@ -60,7 +63,10 @@ fn record_bytes(subject: &str, version: &Version) -> usize {
 
 fn schema_bytes(schema: &Schema) -> usize {
     // The allocator rounds a size up by at most an eighth.
-    (2 + 2 * schema.references.len()) * ENTRY_BYTES + size_of::<Schema>() + schema.text_bytes() / 8 * 9
+    (2 + 2 * schema.references.len()) * ENTRY_BYTES
+        + SCHEMA_INDEX_BYTES
+        + size_of::<Schema>()
+        + schema.text_bytes() / 8 * 9
 }
 
 impl State {
@@ -132,6 +138,7 @@ impl State {
             let schema = known.unwrap_or_else(|| Arc::new(schema));
             self.bytes += schema_bytes(&schema);
             self.guids.insert_mut((schema.guid(), id));
+            self.index.insert(id, &schema);
             for reference in &schema.references {
                 self.referrers.insert_mut((reference.subject.as_str().into(), reference.version, id));
             }
@@ -159,6 +166,7 @@ impl State {
             let schema = self.schemas[&id].clone();
             self.bytes -= schema_bytes(&schema);
             self.guids.remove_mut(&(schema.guid(), id));
+            self.index.remove(id, &schema);
             for reference in &schema.references {
                 self.referrers.remove_mut(&(reference.subject.as_str().into(), reference.version, id));
             }
@@ -201,6 +209,15 @@ impl State {
         }
     }
 
+    /// Indexes the fingerprints that requests have computed since the last call.
+    pub(crate) fn index_parsed(&mut self) {
+        for guid in self.index.take_parsed() {
+            for id in self.ids_of(SchemaKey::Guid(guid)) {
+                self.index.insert(id, &self.schemas[&id]);
+            }
+        }
+    }
+
     pub(crate) fn version_count(&self) -> usize {
         self.users.size()
     }
@@ -217,6 +234,25 @@ impl State {
     ) -> impl DoubleEndedIterator<Item = (i32, &Version)> + use<'_> {
         let all = self.subjects.get(subject).into_iter().flat_map(|versions| versions.iter());
         all.filter(move |(_, version)| with_deleted || !version.is_deleted).map(|(number, version)| (*number, version))
+    }
+
+    /// Like [`State::versions`], but may leave out the versions whose schemas none of `lookups` finds.
+    pub(crate) fn versions_for(
+        &self,
+        subject: &str,
+        with_deleted: bool,
+        lookups: &[Lookup<'_>],
+    ) -> Vec<(i32, &Version)> {
+        let Some((name, versions)) = self.subjects.get_key_value(subject) else { return Vec::new() };
+        let ids = Vec::from_iter(self.index.ids(lookups).take(versions.size()));
+        // The index covers all subjects, so the subject's own list can be the shorter one.
+        if ids.len() == versions.size() {
+            return self.versions(subject, with_deleted).collect();
+        }
+        let users = |id| self.users.range((id, name.clone(), i32::MIN)..=(id, name.clone(), i32::MAX));
+        let numbers = BTreeSet::from_iter(ids.into_iter().flat_map(users).map(|(_, _, number)| *number));
+        let found = numbers.into_iter().map(|number| (number, &versions[&number]));
+        found.filter(|(_, version)| with_deleted || !version.is_deleted).collect()
     }
 
     pub(crate) fn schema_of(&self, version: &Version) -> &Arc<Schema> {

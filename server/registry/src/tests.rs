@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 use wire::protocol::{ApiError, ErrorCode};
 use wire::record::{BatchBuilder, Scratch, batches};
 
+use crate::index::Lookup;
 use crate::records::{COUNTER_KEY, Key, Record, Setting};
 use crate::*;
 
@@ -232,6 +233,33 @@ fn the_keys_have_the_bytes_of_confluents_registry() {
     }
     assert_eq!(Key::parse(COUNTER_KEY), Some(Key::Noop));
     assert_ne!(Key::Noop.to_bytes(), COUNTER_KEY);
+}
+
+#[test]
+fn a_registration_visits_only_the_schemas_that_may_be_equal() {
+    let node = Node::new();
+    node.send("PUT /config", json!({ "compatibility": "none" })).unwrap();
+    // Another registry has stored this text with a space, so only its fingerprint finds it.
+    let stored = json!({ "subject": "s", "version": 1, "id": 1, "schema": "a b", "deleted": false });
+    node.write(r#"{"keytype":"SCHEMA","subject":"s","version":1,"magic":1}"#, Some(stored));
+    let ids = Vec::from_iter((0..200).map(|number| node.register("s", &format!("v{number}")).unwrap()));
+    let visited = || {
+        let state = &block_on(node.catch_up()).expect("the log is readable").state;
+        let lookups = [Lookup::Text("new"), Lookup::Fingerprint([1; 32]), Lookup::Unparsed];
+        (state.versions_for("s", true, &lookups).len(), state.index.ids(&lookups).count())
+    };
+    assert_eq!(visited(), (1, 1), "only the newest schema is unparsed");
+    node.compact_and_restart();
+    assert_eq!(visited(), (201, 201));
+    assert_eq!(node.register("s", "ab"), Ok(1));
+    assert_eq!(visited(), (0, 0));
+    for subject in ["s", "other"] {
+        assert_eq!(["ab", "v7", "v 7"].map(|text| node.register(subject, text)), [Ok(1), Ok(ids[7]), Ok(ids[7])]);
+    }
+    for path in ["s", "s?permanent=true", "other", "other?permanent=true"] {
+        node.call(&format!("DELETE /subjects/{path}")).unwrap();
+    }
+    assert!(node.register("s", "ab").unwrap() > ids[199], "a deleted schema has left the index");
 }
 
 #[test]

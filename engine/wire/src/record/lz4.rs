@@ -263,7 +263,9 @@ fn decode_common_sequences<'a>(
 /// Copies `BYTES` bytes to position `at` from `offset` bytes before it.
 #[inline(always)]
 fn copy_fixed<const BYTES: usize>(out: &mut [u8], at: usize, offset: usize) {
-    out.copy_within(at - offset..at - offset + BYTES, at);
+    // `copy_within` becomes a call unless the compiler inlines its check of the range.
+    let bytes: [u8; BYTES] = *out[at - offset..].first_chunk().expect("the output has space for the excess");
+    out[at..at + BYTES].copy_from_slice(&bytes);
 }
 
 /// Fills `out[at..end]` with the bytes from position `from` on. If the two ranges overlap, `out[from..at]` repeats.

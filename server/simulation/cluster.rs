@@ -518,6 +518,7 @@ impl Broker {
             Memory::RequestsLarge,
             Memory::ResponsesSmall,
             Memory::Responses,
+            Memory::ResponsesSlow,
             Memory::Purgatory,
         ];
         let cores = self.stats();

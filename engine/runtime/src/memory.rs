@@ -7,7 +7,7 @@
 //!
 //! The cache of recently appended batches gives up memory to other classes. The overhead of partitions and connections
 //! comes out of its share. Groups and transactional ids may grow into the rest of that share, which makes the cache
-//! evict more.
+//! evict more. The limits together exceed the core's memory, so the caches get only what the classes in use leave.
 //!
 //! Invariants: reserved bytes are released exactly once. A class stays within its limit, with two exceptions:
 //!
@@ -33,6 +33,7 @@ use std::rc::Rc;
 pub use allowance::Ticket;
 pub use allowance::{Allowance, Claim, Permit};
 pub use cache_pool::{CacheGrant, CachePool, CacheUsage};
+pub use queue::Place;
 use queue::{Capacity, WaitQueue};
 pub use reservation::Reservation;
 pub use spare::{Loan, SpareMemory};
@@ -57,6 +58,9 @@ pub enum Class {
     ResponsesSmall,
     /// Memory for responses too large for `ResponsesSmall`, held until they are written to the connection.
     Responses,
+    /// Memory for the fetched records of clients that are slow, or whose speed is unknown. They have their own budget,
+    /// so that they cannot block prompt clients.
+    ResponsesSlow,
     /// Memory for finished responses that are waiting because their regular budget, `ResponsesSmall` or `Responses`, is
     /// full. They already occupy memory, so they are counted here in the meantime.
     ResponsesWaiting,
@@ -112,12 +116,13 @@ pub enum Class {
 
 impl Class {
     /// All memory categories, in discriminant order.
-    pub const ALL: [Class; 28] = [
+    pub const ALL: [Class; 29] = [
         Class::RequestsSmall,
         Class::Requests,
         Class::RequestsLarge,
         Class::ResponsesSmall,
         Class::Responses,
+        Class::ResponsesSlow,
         Class::ResponsesWaiting,
         Class::Undrained,
         Class::TailCache,
@@ -160,6 +165,11 @@ impl Class {
         matches!(self, Groups | Transactions | Producers | FetchSessions | ShareSessions | Partitions | Connections)
     }
 
+    /// Returns true if this class holds records in the memory that the other classes leave.
+    fn is_cache(self) -> bool {
+        matches!(self, Class::TailCache | Class::Undrained | Class::DiskReads)
+    }
+
     /// Returns true if this class serves an optimization that is skipped when memory is short.
     fn is_optional(self) -> bool {
         use Class::*;
@@ -184,9 +194,16 @@ const TOTAL_SHARES: u64 = 64;
 /// The shares of the tail cache that a network core keeps. It caches no records, but several classes borrow from them.
 const NETWORK_CORE_CACHE_SHARES: u64 = 4;
 
-/// Cached disk reads may use the core's idle memory divided by this number, and at least this many shares.
+/// Cached disk reads may use the core's idle memory divided by this number, and at least this many shares while
+/// the other classes leave enough.
 const DISK_READS_DIVISOR: usize = 4;
 const MIN_DISK_READ_SHARES: usize = 3;
+
+/// The allocator keeps about as much freed memory as requests and responses use, up to this many bytes on a node.
+const MAX_FREED_BYTES: usize = 32 << 20;
+
+/// The shares that undrained records keep, however much memory the other classes use.
+const MIN_UNDRAINED_SHARES: usize = 2;
 
 /// Returns the number of shares of a core's memory that the category `class` may use. One share is 1/64 of that memory.
 /// Unassigned shares go to the pool of reusable buffers; see [`crate::limits::POOL_SHARE`].
@@ -236,6 +253,8 @@ const fn class_shares(class: Class) -> u64 {
         Class::DecodedRequests => 0,
         // Held only briefly, or for connections that are about to be closed; see `MemoryBudget::new`.
         Class::ResponsesWaiting => 0,
+        // Takes its memory from the caches, up to half as much as `Responses`; see `NodeMemory::limit`.
+        Class::ResponsesSlow => 0,
     }
 }
 
@@ -255,8 +274,7 @@ pub fn max_partitions(memory_bytes: u64, cores: usize) -> usize {
 /// Returns the maximum number of connections for a core: as many as fit in half of `memory_bytes`, at
 /// `connection_bytes` each.
 ///
-/// That half is not set aside for connections, so memory is overcommitted. This is acceptable because workloads with so
-/// many connections use little memory for most other purposes.
+/// That half is not set aside for connections. The caches shrink as it fills.
 #[inline]
 pub fn max_connections(memory_bytes: u64, connection_bytes: usize) -> usize {
     memory_bytes.max(MIN_MEMORY_PER_CORE) as usize / 2 / connection_bytes
@@ -311,6 +329,7 @@ impl NodeMemory {
             // All members of a group get their responses at once, and these fit in twice the memory for groups.
             // With network cores, a group can be larger, but its members are spread over those cores.
             Class::ResponsesWaiting => of_core / 8,
+            Class::ResponsesSlow => of_core / TOTAL_SHARES * class_shares(Class::Responses) / 2,
             _ if class.is_of_connections() => part(of_core),
             Class::TailCache if !is_shard => of_core / TOTAL_SHARES * NETWORK_CORE_CACHE_SHARES,
             _ if !is_shard => 0,
@@ -346,6 +365,9 @@ struct CoreBudget {
     /// The bytes of this shard's tail cache that the network cores have. Classes that are not optional may still borrow
     /// them, so that network cores do not lower their limits. That overcommits less than a 16th of the node's memory.
     ceded_cache_bytes: usize,
+    next_place: Cell<u64>,
+    /// The bytes in use in the classes that are neither caches nor long-lived state.
+    transient_bytes: Cell<usize>,
 }
 
 #[derive(Default)]
@@ -387,7 +409,15 @@ impl MemoryBudget {
     fn with_limits(limits: [usize; Class::ALL.len()], bytes: usize, ceded_cache_bytes: usize) -> MemoryBudget {
         let classes = limits.map(|limit| ClassBudget { limit, ..ClassBudget::default() });
         let allowance = RefCell::new(Allowance::new(0));
-        MemoryBudget(Rc::new(CoreBudget { classes, allowance, cores: Cell::new(1), bytes, ceded_cache_bytes }))
+        MemoryBudget(Rc::new(CoreBudget {
+            classes,
+            allowance,
+            cores: Cell::new(1),
+            bytes,
+            ceded_cache_bytes,
+            next_place: Cell::new(0),
+            transient_bytes: Cell::new(0),
+        }))
     }
 
     /// Makes this core share `allowance` with the others of a node that has `cores` shards. Until then,
@@ -441,7 +471,7 @@ impl MemoryBudget {
             Class::DiskReads => {
                 let is_idle = self.0.allowance.borrow().used() == 0;
                 let idle = if is_idle { self.idle_bytes().min(self.max_cache_bytes()) } else { 0 };
-                (idle / DISK_READS_DIVISOR).max(MIN_DISK_READ_SHARES * self.share_bytes())
+                (idle / DISK_READS_DIVISOR).max(self.min_disk_read_bytes())
             }
             _ if class.may_borrow() => {
                 let ceded = if class.is_optional() { 0 } else { self.0.ceded_cache_bytes };
@@ -454,7 +484,48 @@ impl MemoryBudget {
     /// Returns the bytes that the log tails and the cached disk reads may hold together. It matters on a small node, where
     /// the program itself takes much of the memory.
     fn max_cache_bytes(&self) -> usize {
-        (self.0.bytes / 5 * 4).saturating_sub(PROCESS_OVERHEAD_BYTES / self.0.cores.get())
+        let when_idle = (self.0.bytes / 5 * 4).saturating_sub(PROCESS_OVERHEAD_BYTES / self.0.cores.get());
+        when_idle.min(self.left_by_classes())
+    }
+
+    /// Returns the bytes that the program and all other classes leave for this shard's caches.
+    fn left_by_classes(&self) -> usize {
+        let transient = self.0.transient_bytes.get();
+        let freed = transient.min(MAX_FREED_BYTES / self.0.cores.get());
+        self.left_by_state().saturating_sub(transient + freed)
+    }
+
+    /// Returns the bytes that this shard's tails keep when it lends the rest to other shards.
+    pub fn min_tail_bytes(&self) -> usize {
+        let left = self.left_by_classes().saturating_sub(self.min_disk_read_bytes());
+        self.bytes_for_undrained().min(left.max(MIN_UNDRAINED_SHARES * self.share_bytes()))
+    }
+
+    /// Returns the bytes that the program, the buffer pool and long-lived state leave of this shard's memory. Each shard
+    /// gives up an equal part for the state of the whole node, which includes that of the network cores.
+    fn left_by_state(&self) -> usize {
+        let program = (PROCESS_OVERHEAD_BYTES / self.0.cores.get()).min(self.0.bytes / 2);
+        let state = self.0.allowance.borrow().pinned_bytes() / self.0.cores.get();
+        self.0.bytes.saturating_sub(program + self.0.bytes / POOL_SHARE as usize + state)
+    }
+
+    fn min_disk_read_bytes(&self) -> usize {
+        (self.left_by_classes() / DISK_READS_DIVISOR)
+            .clamp(self.share_bytes(), MIN_DISK_READ_SHARES * self.share_bytes())
+    }
+
+    /// Returns true if long-lived state has pushed the caches to their minimum. The buffer pool must then keep nothing.
+    #[inline]
+    pub fn is_filled_by_state(&self) -> bool {
+        self.left_by_state() == 0
+    }
+
+    /// Returns the limit of [`Class::Undrained`], or less while long-lived state leaves too little for it. Requests do
+    /// not lower it, because they may be waiting for this memory.
+    #[inline]
+    pub fn bytes_for_undrained(&self) -> usize {
+        let left = self.left_by_state().saturating_sub(MIN_DISK_READ_SHARES * self.share_bytes());
+        self.of(Class::Undrained).limit.min(left.max(MIN_UNDRAINED_SHARES * self.share_bytes()))
     }
 
     /// Returns the bytes that this core contributes to the node's [`CachePool`]. They are the sum of:
@@ -467,9 +538,9 @@ impl MemoryBudget {
     /// memory.
     pub fn bytes_for_tails(&self) -> usize {
         let own = self.limit(Class::TailCache);
-        let undrained = self.limit(Class::Undrained);
+        let undrained = self.bytes_for_undrained();
         let all = own + undrained + (self.idle_bytes() / TAIL_IDLE_MEMORY_DIVISOR).min(own);
-        all.min(self.max_cache_bytes() - self.max_cache_bytes() / DISK_READS_DIVISOR).max(undrained)
+        all.min(self.max_cache_bytes() - self.max_cache_bytes() / DISK_READS_DIVISOR).max(self.min_tail_bytes())
     }
 
     /// Returns how many bytes the record batch cache has lent from its budget to other memory categories. Loans to the
@@ -516,10 +587,8 @@ impl MemoryBudget {
     /// included.
     pub fn idle_bytes(&self) -> usize {
         let is_other = |class: &Class| {
-            !matches!(
-                class,
-                Class::TailCache | Class::Undrained | Class::Partitions | Class::Connections | Class::ResponsesWaiting
-            )
+            !matches!(class, Class::TailCache | Class::Undrained | Class::Partitions | Class::Connections)
+                && !matches!(class, Class::ResponsesWaiting | Class::ResponsesSlow)
         };
         let others = Class::ALL.into_iter().filter(is_other);
         others.map(|class| self.of(class).limit.saturating_sub(self.used(class))).sum()
@@ -535,6 +604,12 @@ impl MemoryBudget {
     #[inline]
     pub fn has_waiters(&self, class: Class) -> bool {
         !self.of(class).queue.is_empty()
+    }
+
+    /// Returns the place behind all tasks that have waited for memory so far; see [`Reservation::grow_or_overdraw_from`].
+    #[inline]
+    pub fn next_place(&self) -> Place {
+        Place(self.0.next_place.replace(self.0.next_place.get() + 1))
     }
 
     /// Returns the memory categories that are over their limit, which [`Reservation::force_resize`] can cause.
@@ -589,12 +664,16 @@ impl ClassBudget {
     /// Wakes the tasks that are waiting for memory from this budget and whose requests can now be granted.
     fn wake_waiters(&self) {
         if !self.queue.is_empty() {
-            self.queue.wake(Capacity {
-                limit: self.limit,
-                used: self.used.get(),
-                has_single_holder: self.holders.get() <= 1,
-                overdraft_is_free: !self.overdraft_taken.get(),
-            });
+            self.queue.wake(self.capacity());
+        }
+    }
+
+    fn capacity(&self) -> Capacity {
+        Capacity {
+            limit: self.limit,
+            used: self.used.get(),
+            has_single_holder: self.holders.get() <= 1,
+            overdraft_is_free: !self.overdraft_taken.get(),
         }
     }
 }

@@ -552,6 +552,12 @@ pub struct ConnectionStats {
     pub rejected: ConnectionRejections,
     /// The time for which quotas have stopped connections from being read, in nanoseconds.
     pub throttled_ns: Counter,
+    /// The fetches that returned none of the available records, because they got no memory.
+    pub fetches_without_memory: Counter,
+    /// The connections that have waited for seconds for the memory to read their records.
+    pub starved_consumers: Gauge,
+    /// The connections that are slow to read a response with records.
+    pub blocked_consumers: Gauge,
 }
 
 /// The space of the filesystem that holds a data directory, in bytes.

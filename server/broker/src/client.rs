@@ -14,6 +14,7 @@ use engine_runtime::io::local::Notify;
 use engine_runtime::memory::Loan;
 use futures_lite::future;
 
+use crate::consumer_pace::ConsumerPace;
 use crate::security::audit::Actor;
 use crate::security::listener::Listener;
 use crate::security::principal::{ANONYMOUS, principal_of, user_of};
@@ -65,6 +66,8 @@ pub struct Client {
     pub(crate) verified_partitions: Cell<Option<Box<VerifiedPartitions>>>,
     /// Whether the client has ever fetched records on this connection.
     pub is_consumer: Cell<bool>,
+    /// How fast the client takes fetched records.
+    pub pace: ConsumerPace,
     /// When one of the client's requests started waiting for memory to hold a large response; `None` if none is
     /// waiting.
     pub starved_since: Cell<Option<Instant>>,
@@ -98,6 +101,7 @@ impl Client {
             last_partitions: Cell::new(None),
             verified_partitions: Cell::new(None),
             is_consumer: Cell::new(false),
+            pace: ConsumerPace::default(),
             starved_since: Cell::new(None),
             stats: ClientStats::new(now),
             state: Cell::new(ClientState::Connected),

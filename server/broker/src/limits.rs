@@ -18,6 +18,9 @@ pub const MAX_FETCHES_IN_FLIGHT: usize = 4;
 /// a buffer of the minimum size.
 pub const READ_BYTES: std::ops::RangeInclusive<usize> = 4 << 10..=256 << 10;
 
+/// The read size between requests on a core with so many connections that not all can have the usual minimum.
+pub const CROWDED_READ_BYTES: usize = 512;
+
 /// Maximum size in bytes of the read buffer with which a connection waits for its next request. This keeps idle
 /// connections from holding large buffers.
 ///
@@ -33,6 +36,27 @@ pub const SHARE_SESSION_LIMIT_DELAY: Duration = Duration::from_secs(1);
 /// Responses up to this many bytes have their own share of the memory budget, so that clients that leave large
 /// responses unread cannot block small ones.
 pub const SMALL_RESPONSE: usize = 64 << 10;
+
+/// A consumer's records are charged to the memory for prompt clients only if it can be expected to take them within this
+/// time. Other consumers then wait no longer than that for the memory.
+pub const PROMPT_TIME: Duration = Duration::from_millis(500);
+
+/// The size of one batch of the default maximum size, as a fetch reserves it.
+pub const FETCH_BATCH_BYTES: usize = 1 << 20;
+
+/// The unsent bytes that a slow consumer's socket takes, if such consumers must take turns. A whole response in
+/// the socket would end the consumer's turn at once, and so many responses would share a link that all time out.
+pub const SLOW_UNSENT_BYTES: u32 = 64 << 10;
+
+/// Like [`MAX_WRITE_BYTES`], for a socket with [`SLOW_UNSENT_BYTES`]. Each of 500 consumers on a link of 20 Mbit/s takes
+/// this much within [`WRITE_TIMEOUT`].
+pub const MAX_SLOW_WRITE_BYTES: usize = 128 << 10;
+
+/// The measured memory in bytes that a waiting fetch adds to its connection, without that for its partitions.
+pub const CONSUMER_BYTES: usize = 4 << 10;
+
+/// A consumer counts as starved once it has waited this long for the memory to read its records.
+pub const STARVED_AFTER: Duration = Duration::from_secs(2);
 
 /// How long a client may block a socket write by not reading. After that, its connection may be closed if memory for
 /// requests or for small responses runs low.

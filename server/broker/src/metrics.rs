@@ -758,6 +758,7 @@ fn class_name(class: Class) -> &'static str {
         Class::RequestsLarge => "requests_large",
         Class::ResponsesSmall => "responses_small",
         Class::Responses => "responses",
+        Class::ResponsesSlow => "responses_slow",
         Class::Undrained => "undrained",
         Class::TailCache => "tail_cache",
         Class::Partitions => "partitions",

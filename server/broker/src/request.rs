@@ -446,6 +446,7 @@ impl RequestContext {
             memory,
             reservation: None,
             interim_reservation: None,
+            keeps_class: false,
             close: false,
             throttle,
             has_own_memory: false,
@@ -577,6 +578,8 @@ pub struct Response {
     /// A temporary memory reservation for a response that is queued for sending. It makes up the difference while the
     /// main `reservation` is smaller than the response, and is released once that covers all of it.
     pub interim_reservation: Option<Reservation>,
+    /// True if `reservation` stays in its class, whatever the size of the response. It covers at least the records.
+    pub keeps_class: bool,
     /// Whether to close the connection after sending the response.
     pub close: bool,
     /// How long to stop reading from the connection after this response.
@@ -606,6 +609,7 @@ impl Response {
             memory: 0,
             reservation: None,
             interim_reservation: None,
+            keeps_class: false,
             close: false,
             throttle: Duration::ZERO,
             has_own_memory: true,
@@ -654,11 +658,18 @@ pub fn response_memory_class(bytes: usize) -> Memory {
 pub fn try_reserve_response(memory_budget: &MemoryBudget, mut response: Response) -> Result<Response, Response> {
     let bytes = response.memory;
     let class = response_memory_class(bytes);
-    let reservation = response.reservation.take().filter(|reservation| reservation.class() == class);
+    let reservation =
+        response.reservation.take().filter(|reservation| response.keeps_class || reservation.class() == class);
     let mut reservation = reservation.unwrap_or_else(|| memory_budget.empty_reservation(class));
-    let has_capacity = reservation.try_grow(bytes.saturating_sub(reservation.bytes()));
+    let missing = bytes.saturating_sub(reservation.bytes());
+    let has_capacity = reservation.try_grow(missing);
     response.reservation = Some(reservation);
-    if has_capacity { Ok(Response { interim_reservation: None, ..response }) } else { Err(response) }
+    if has_capacity {
+        return Ok(Response { interim_reservation: None, ..response });
+    }
+    // The fields around the records must not wait for memory that stalled consumers hold.
+    let is_covered = missing <= limits::TINY_RESPONSE || response.interim_reservation.is_some();
+    if response.keeps_class && is_covered { Ok(response) } else { Err(response) }
 }
 
 #[cfg(test)]

@@ -9,7 +9,7 @@ use engine::node::remote_admin::{RemoteAdmin, RemoteRequest};
 use engine::node::{BypassPolicy, Core, MaxDisk};
 use engine_runtime::io::Io;
 use engine_runtime::io::sim::store::SimStore;
-use engine_runtime::io::sim::{CrashKind, Faults};
+use engine_runtime::io::sim::{CrashKind, Faults, LinkFault};
 use engine_runtime::stats::CoreStats;
 use testkit::CreateTopics;
 use wire::protocol::messages::create_topics::CreateTopicsRequest;
@@ -190,6 +190,18 @@ impl TestBroker {
         let mut content = world.file_content(broker, path.as_ref()).expect("the file exists");
         content[at] ^= 1;
         world.put_file(broker, path.as_ref(), &content);
+    }
+
+    /// Starts clients on a machine of their own, which receives `bytes_per_second` from the broker.
+    pub(crate) fn start_behind_slow_link<F: Future<Output = ()> + 'static>(
+        &self,
+        bytes_per_second: u64,
+        mut make: impl FnMut(Io, SocketAddr) -> F,
+    ) {
+        let machine = self.0.world.add_node();
+        let link = LinkFault::Narrow { bytes_per_second, queue: Duration::ZERO };
+        self.0.world.impair_links(&[(self.0.broker, machine)], link);
+        self.0.world.start(machine, 1, |io| make(io, self.0.address));
     }
 
     /// Runs a client to completion and returns its result.

@@ -17,6 +17,7 @@ mod order;
 mod retention;
 pub(crate) mod share_groups;
 mod shared_reads;
+mod slow_consumers;
 mod stopping;
 mod streams_groups;
 pub(crate) mod subscriptions;

@@ -756,6 +756,14 @@ impl Stream {
         backend!(socket, StreamBackend, stream => stream.unread_bytes()) + session_bytes
     }
 
+    /// Makes writes wait while `max_bytes` in the socket's buffer have not been sent. With `None`, the kernel can take
+    /// megabytes. Costs a system call.
+    #[inline]
+    pub fn limit_unsent_bytes(&self, max_bytes: Option<u32>) {
+        let socket = &self.socket;
+        backend!(socket, StreamBackend, stream => stream.limit_unsent_bytes(max_bytes))
+    }
+
     /// Detaches the connection so that another core can adopt it. Returns `None` if other clones exist.
     pub fn detach(self) -> Option<DetachedStream> {
         let socket = match self.socket.0 {

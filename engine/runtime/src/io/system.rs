@@ -266,6 +266,14 @@ pub(super) fn try_send(socket: BorrowedFd<'_>, slices: &[io::IoSlice<'_>]) -> us
     rustix::net::sendmsg(socket, slices, &mut SendAncillaryBuffer::default(), flags).unwrap_or(0)
 }
 
+/// Sets TCP_NOTSENT_LOWAT, where 0 restores the system's default. A socket without that option stays as it is.
+pub(super) fn limit_unsent_bytes(socket: BorrowedFd<'_>, max_bytes: u32) {
+    let value = (&raw const max_bytes).cast();
+    let len = size_of::<u32>() as libc::socklen_t;
+    // SAFETY: `value` is valid for `len` bytes, and the kernel only reads it.
+    unsafe { libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, value, len) };
+}
+
 /// Returns the number of bytes waiting in the socket's receive buffer.
 pub(super) fn unread_bytes(socket: BorrowedFd<'_>) -> usize {
     rustix::io::ioctl_fionread(socket).map_or(0, |bytes| bytes as usize)

@@ -46,6 +46,8 @@ const CONCURRENT_DIVISOR: usize = 4;
 const MIN_LEFT_DIVISOR: usize = 16;
 /// The bytes of long-lived state that [`PROCESS_OVERHEAD_BYTES`] includes.
 const PINNED_IN_OVERHEAD_BYTES: usize = 8 << 20;
+/// The caches are woken each time that long-lived state has changed by this many bytes.
+const PINNED_STEP_BYTES: usize = 1 << 20;
 
 /// A handle to a node's allowance. Clones refer to the same allowance, and can be used on any core.
 #[derive(Clone)]
@@ -62,6 +64,8 @@ struct Shared {
     promised: AtomicUsize,
     /// The bytes of long-lived state on all cores.
     pinned: AtomicUsize,
+    /// The value of `pinned` for which the caches were last woken.
+    announced_pinned: AtomicUsize,
     state: Mutex<State>,
 }
 
@@ -70,7 +74,7 @@ struct State {
     used: usize,
     /// The last number given to a claim or a cache.
     last_id: u64,
-    /// The number of grants so far.
+    /// The number of grants so far. Each step by which long-lived state changes counts as one.
     grants: u64,
     holders: BTreeMap<u64, Holder>,
     waiters: BTreeMap<QueuePosition, Waiter>,
@@ -162,9 +166,13 @@ impl State {
 
     fn hold(&mut self, id: u64, kind: Kind, bytes: usize, waker: Option<Waker>, must_await_caches: bool) {
         self.used += bytes;
-        self.grants += 1;
+        self.wake_caches();
         let awaited_grant = if must_await_caches { self.grants } else { 0 };
         self.holders.insert(id, Holder { bytes, kind, buffer: 0..0, awaited_grant, waker });
+    }
+
+    fn wake_caches(&mut self) {
+        self.grants += 1;
         self.woken.extend(self.caches.values_mut().filter_map(|cache| cache.waker.take()));
     }
 
@@ -287,6 +295,7 @@ impl Allowance {
             promised: AtomicUsize::new(0),
             used: AtomicUsize::new(0),
             pinned: AtomicUsize::new(0),
+            announced_pinned: AtomicUsize::new(0),
             state: Mutex::default(),
         }))
     }
@@ -318,7 +327,18 @@ impl Allowance {
 
     /// Records that some long-lived state has changed its size from `old` to `new` bytes.
     pub(super) fn resize_pinned(&self, old: usize, new: usize) {
-        self.0.pinned.fetch_add(new.wrapping_sub(old), Ordering::Relaxed);
+        let change = new.wrapping_sub(old);
+        let pinned = self.0.pinned.fetch_add(change, Ordering::Relaxed).wrapping_add(change);
+        if pinned.abs_diff(self.0.announced_pinned.load(Ordering::Relaxed)) >= PINNED_STEP_BYTES {
+            self.0.announced_pinned.store(pinned, Ordering::Relaxed);
+            self.update(State::wake_caches);
+        }
+    }
+
+    /// Returns the bytes of long-lived state on all cores.
+    #[inline]
+    pub(super) fn pinned_bytes(&self) -> usize {
+        self.0.pinned.load(Ordering::Relaxed)
     }
 
     /// Returns the most bytes that work on `data` can have, in addition to the permit that covers `data`, if any. The
@@ -779,6 +799,19 @@ mod tests {
         assert!(allowance.try_acquire_passive(MIB).is_none());
         drop(batch);
         assert!(allowance.try_acquire_passive(MIB).is_some());
+    }
+
+    #[test]
+    fn changes_of_long_lived_state_wake_the_caches() {
+        let budget = MemoryBudget::new(256 << 20);
+        let watch = budget.allowance().watch();
+        let mut connections = budget.empty_reservation(Class::Connections);
+        let mut is_woken_by = |bytes| {
+            let seen = watch.latest_grant();
+            connections.force_resize(bytes);
+            block_on(poll_once(watch.grant_after(seen))).is_some()
+        };
+        assert_eq!([MIB / 2, MIB, MIB + 1, MIB - 1, 0].map(&mut is_woken_by), [false, true, false, false, true]);
     }
 
     #[test]

@@ -37,7 +37,7 @@ pub(super) struct Capacity {
 impl Capacity {
     /// Tries to grant the memory request `need` from this capacity. On success, counts its bytes as used and returns
     /// true.
-    fn take(&mut self, need: MemoryRequest) -> bool {
+    pub(super) fn take(&mut self, need: MemoryRequest) -> bool {
         let has_capacity =
             self.used.saturating_add(need.more) <= self.limit || self.has_single_holder && self.used == need.held;
         let uses_overdraft = !has_capacity && need.may_overdraw && self.overdraft_is_free;
@@ -54,10 +54,15 @@ impl Capacity {
     }
 }
 
+/// A time of arrival in a core's queues for memory. A task that repeats a cancelled wait can keep its place.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Place(pub(super) u64);
+
 /// Identifies a task in the queue of tasks waiting for memory, and determines its order. Smaller keys are served first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct WaiterKey {
     is_newcomer: bool,
+    place: Place,
     number: u64,
 }
 
@@ -81,8 +86,8 @@ impl WaitQueue {
     }
 
     /// Queues a task's request for memory. Returns the key that identifies it in the queue.
-    pub(super) fn push(&self, need: MemoryRequest) -> WaiterKey {
-        let key = WaiterKey { is_newcomer: need.held == 0, number: self.next_number.get() };
+    pub(super) fn push(&self, need: MemoryRequest, place: Place) -> WaiterKey {
+        let key = WaiterKey { is_newcomer: need.held == 0, place, number: self.next_number.get() };
         self.next_number.set(key.number + 1);
         self.waiting.borrow_mut().insert(key, Waiter { need, is_granted: false, waker: None });
         key

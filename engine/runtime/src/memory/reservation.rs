@@ -5,7 +5,7 @@ use std::task::Poll;
 
 use wire::costs::Gauge;
 
-use super::queue::{MemoryRequest, WaiterKey};
+use super::queue::{MemoryRequest, Place, WaiterKey};
 use super::{Class, ClassBudget, MemoryBudget};
 
 /// A guard for a task's entry in the queue of tasks waiting for memory. Dropping the guard removes the entry, so the
@@ -95,7 +95,7 @@ impl Reservation {
 
     /// Reserves `more` bytes, waiting until they are available.
     pub async fn grow(&mut self, more: usize) {
-        self.wait(more, false).await;
+        self.wait(self.budget.next_place(), more, false).await;
     }
 
     /// Adds `more` bytes to the reservation, exceeding the memory limit if necessary. Only one reservation per memory
@@ -103,18 +103,26 @@ impl Reservation {
     ///
     /// With a strict limit, reservations that grow gradually could deadlock, each waiting for the others' memory.
     pub async fn grow_or_overdraw(&mut self, more: usize) {
-        self.wait(more, true).await;
+        self.wait(self.budget.next_place(), more, true).await;
     }
 
-    async fn wait(&mut self, more: usize, may_overdraw: bool) {
+    /// Like [`Reservation::grow_or_overdraw`], but waits at `place` in the queue.
+    pub async fn grow_or_overdraw_from(&mut self, place: Place, more: usize) {
+        self.wait(place, more, true).await;
+    }
+
+    async fn wait(&mut self, place: Place, more: usize, may_overdraw: bool) {
         if self.try_grow(more) {
             return;
         }
         let budget = self.budget.clone();
         let class_budget = budget.of(self.class);
         let need = MemoryRequest { held: self.bytes, more, may_overdraw };
-        let wait = WaitGuard { class_budget, key: class_budget.queue.push(need) };
-        class_budget.wake_waiters();
+        let wait = WaitGuard { class_budget, key: class_budget.queue.push(need, place) };
+        // A request that cannot fit changes nothing for the others, so it needs no pass over the queue.
+        if class_budget.capacity().take(need) {
+            class_budget.wake_waiters();
+        }
         poll_fn(|cx| {
             let is_granted = class_budget.queue.is_granted(wait.key);
             if is_granted && (self.grow_now(more) || may_overdraw && self.take_overdraft(more)) {
@@ -188,8 +196,12 @@ impl Reservation {
             class_budget.overdraft_bytes.set(bytes);
         }
         Gauge::ChargedBytes.resize(self.bytes, bytes);
-        if self.class.is_pinned() && bytes != self.bytes {
-            self.budget.0.allowance.borrow().resize_pinned(self.bytes, bytes);
+        if self.class.is_pinned() {
+            if bytes != self.bytes {
+                self.budget.0.allowance.borrow().resize_pinned(self.bytes, bytes);
+            }
+        } else if !self.class.is_cache() {
+            self.budget.0.transient_bytes.update(|sum| sum - self.bytes + bytes);
         }
         let freed = bytes < self.bytes;
         self.bytes = bytes;

@@ -20,9 +20,9 @@ fn shares_sum_to_total_and_classes_are_independent() {
     assert_eq!(shares + of_pool, TOTAL_SHARES);
     let memory = 3 * MIN_MEMORY_PER_CORE;
     let budget = MemoryBudget::new(memory);
-    let own = Class::ALL
-        .into_iter()
-        .filter(|class| !matches!(class, Class::Partitions | Class::Connections | Class::ResponsesWaiting));
+    let own = Class::ALL.into_iter().filter(|class| {
+        !matches!(class, Class::Partitions | Class::Connections | Class::ResponsesWaiting | Class::ResponsesSlow)
+    });
     let limits = own.map(|class| budget.of(class).limit as u64).sum::<u64>();
     assert_eq!(limits + memory / POOL_SHARE, memory);
     assert!(Class::ALL.iter().enumerate().all(|(index, class)| class.index() == index));
@@ -61,9 +61,29 @@ fn spare_memory_shrinks_only_the_tail_cache() {
 }
 
 #[test]
+fn caches_get_only_what_the_other_classes_leave() {
+    const MEMORY: usize = 256 << 20;
+    for classes in
+        [&[Class::Connections][..], &[Class::Requests, Class::Responses, Class::ResponsesSlow, Class::Groups]]
+    {
+        let budget = MemoryBudget::new(MEMORY as u64);
+        let mut held: Vec<_> = classes.iter().map(|class| budget.empty_reservation(*class)).collect();
+        for bytes in (0..=MEMORY / 5 * 3).step_by(1 << 20) {
+            held.iter_mut().for_each(|it| it.force_resize(bytes / classes.len()));
+            let caches = budget.bytes_for_tails() + budget.limit(Class::DiskReads);
+            assert!(
+                caches + bytes + PROCESS_OVERHEAD_BYTES <= MEMORY,
+                "{caches} bytes of caches beside {bytes} of {classes:?}"
+            );
+            assert!(budget.bytes_for_undrained() > 0);
+        }
+    }
+}
+
+#[test]
 fn idle_bytes_counts_unused_shares() {
     let budget = budget();
-    let others = Class::ALL.len() - 5;
+    let others = Class::ALL.len() - 6;
     assert_eq!(budget.idle_bytes(), 100 * others);
     let _held = budget.try_reserve(Class::Responses, 60).expect("there is enough capacity");
     let mut more = budget.empty_reservation(Class::Groups);

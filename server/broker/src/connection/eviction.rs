@@ -13,7 +13,7 @@ use engine_runtime::memory;
 
 use super::new_clients::NewClientsTurn;
 use super::reader::request_memory_class;
-use super::{Connection, Connections, OversizedRequest};
+use super::{Connection, Connections, LARGE_RESPONSE_CLASSES, OversizedRequest};
 use crate::broker::Broker;
 use crate::client::ClientState;
 use crate::request::Concurrency;
@@ -37,6 +37,7 @@ const STRICTLY_LIMITED: [memory::Class; 7] = [
 /// - It copies responses that clients are not reading into buffers of their own. They would otherwise keep shared
 ///   buffers from being freed.
 /// - It clears the caches of idle connections and the authorization cache, and returns freed memory to the OS.
+/// - It counts the consumers that wait for memory, and those that are slow to release it.
 /// - It resets the audit log's rate limits.
 /// - It begins and ends the turn of new clients between oversized requests.
 pub async fn reap_connections(broker: Rc<Broker>, connections: Rc<Connections>) {
@@ -66,8 +67,12 @@ pub async fn reap_connections(broker: Rc<Broker>, connections: Rc<Connections>) 
             "memory classes {exceeded:?} exceed their limits"
         );
         let is_allowance_wanted = broker.core.memory_budget().allowance().has_waiters();
+        let mut starved_consumers = 0;
+        let mut blocked_consumers = 0;
         for connection in connections.list() {
             yield_budget.spend(1).await;
+            starved_consumers += i64::from(connection.is_starved_consumer(now));
+            blocked_consumers += i64::from(connection.is_blocked_consumer(now));
             connection.detect_disconnect(now);
             connection.window.borrow_mut().queue.shrink_to_fit();
             if now.since(connection.last_active.get()) >= limits::CONNECTION_CACHE_TIMEOUT {
@@ -86,11 +91,17 @@ pub async fn reap_connections(broker: Rc<Broker>, connections: Rc<Connections>) 
                 yield_budget.spend(connection.copy_out().div_ceil(BYTES_COPIED_PER_COST)).await;
             }
         }
+        broker.io().stats().connections.starved_consumers.set(starved_consumers);
+        broker.io().stats().connections.blocked_consumers.set(blocked_consumers);
     }
 }
 
-const RESPONSE_CLASSES: [memory::Class; 3] =
-    [memory::Class::ResponsesSmall, memory::Class::Responses, memory::Class::ResponsesWaiting];
+const RESPONSE_CLASSES: [memory::Class; 4] = [
+    memory::Class::ResponsesSmall,
+    memory::Class::Responses,
+    memory::Class::ResponsesSlow,
+    memory::Class::ResponsesWaiting,
+];
 
 /// Task that frees memory for responses when it runs low, by closing connections whose responses are not making
 /// progress. Each round closes a quarter of those connections, longest stalled first.
@@ -188,8 +199,8 @@ impl Connection {
         let is_unread = |since| is_overdue(since) || self.is_unread_for(limits::OVERSIZED_STALL, now);
         // The records of a finished fetch can be queued behind a long poll or an unread response.
         let is_queued = || {
-            self.stalled_since().is_some_and(is_overdue)
-                && self.window.borrow_mut().queue.iter_mut().any(|it| it.pending.holds(memory::Class::Responses))
+            let is_held = |class| self.window.borrow_mut().queue.iter_mut().any(|it| it.pending.holds(class));
+            self.stalled_since().is_some_and(is_overdue) && LARGE_RESPONSE_CLASSES.into_iter().any(is_held)
         };
         by_request || self.oversized_response_since.get().is_some_and(is_unread) || is_queued()
     }
@@ -234,6 +245,17 @@ impl Connection {
         self.client.starved_since.get().is_some_and(|since| now.since(since) >= time)
     }
 
+    /// Returns true if the client keeps fetching, but gets no memory for its records.
+    fn is_starved_consumer(&self, now: Instant) -> bool {
+        let is_fetching = self.is_client_waiting(now) || now.since(self.last_active.get()) < limits::STARVED_AFTER;
+        is_fetching && self.client.pace.waited(now) >= limits::STARVED_AFTER
+    }
+
+    /// Returns true if the client is slow to read a response with records.
+    fn is_blocked_consumer(&self, now: Instant) -> bool {
+        self.client.is_consumer.get() && self.is_unread_for(limits::PROMPT_TIME, now)
+    }
+
     /// Returns true if the client is waiting for the broker: for a response, for memory, or for a throttle to end.
     fn is_client_waiting(&self, now: Instant) -> bool {
         self.window.borrow().in_flight > 0 || self.client.starved_since.get().is_some() || now < self.muted_until.get()
@@ -249,12 +271,10 @@ impl Connection {
     /// - Those responses hold memory from the budget category `class`.
     fn is_evictable(&self, class: memory::Class, now: Instant) -> bool {
         let timeout = match class {
+            _ if !LARGE_RESPONSE_CLASSES.contains(&class) => limits::RESPONSE_STALL,
             // A consumer may legitimately leave records unread between polls.
-            memory::Class::Responses if self.client.is_consumer.get() && self.writing_since.get().is_some() => {
-                limits::WRITE_TIMEOUT
-            }
-            memory::Class::Responses => limits::LARGE_RESPONSE_STALL,
-            _ => limits::RESPONSE_STALL,
+            _ if self.client.is_consumer.get() && self.writing_since.get().is_some() => limits::WRITE_TIMEOUT,
+            _ => limits::LARGE_RESPONSE_STALL,
         };
         self.stalled_since().is_some_and(|since| now.since(since) >= timeout) && self.holds(class)
     }

@@ -22,7 +22,7 @@ mod gateway;
 mod new_clients;
 mod reader;
 
-use std::cell::{Cell, RefCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::convert::Infallible;
 use std::rc::{Rc, Weak};
@@ -39,6 +39,7 @@ use futures_lite::future;
 use reader::{FrameReader, PartialRequest};
 use wire::protocol::frame::{FrameError, PREFIX_BYTES};
 
+use crate::apis::Execution;
 use crate::broker::{Broker, connection_bytes};
 use crate::client::{Client, ClientState};
 use crate::dispatch::{self, PendingResponse};
@@ -48,6 +49,8 @@ use crate::response_memory::with_memory;
 use crate::security::principal::ANONYMOUS;
 use crate::security::sasl::Identity;
 use crate::{handlers, limits, listener};
+
+const LARGE_RESPONSE_CLASSES: [memory::Class; 2] = [memory::Class::Responses, memory::Class::ResponsesSlow];
 
 /// A connection's state, shared by its reader, its writer and its requests.
 pub struct Connection {
@@ -73,6 +76,10 @@ pub struct Connection {
     /// Whether the unsent response data has already been copied out of shared buffers. This is done for slow clients,
     /// because a slice of a shared buffer keeps the whole buffer allocated.
     has_own_memory: Cell<bool>,
+    /// Whether the socket takes only [`limits::SLOW_UNSENT_BYTES`].
+    is_unsent_limited: Cell<bool>,
+    /// The memory for a waiting fetch, from the connection's first fetch on.
+    consumer_memory: OnceCell<Reservation>,
     /// Progress of the partially received request, if any.
     partial_request: Cell<Option<PartialRequest>>,
     /// The request that has been received but cannot start yet, as `(size in bytes, start of the wait)`. `None` if
@@ -228,6 +235,8 @@ impl Connection {
             write_reservations: RefCell::default(),
             unwritten: RefCell::default(),
             has_own_memory: Cell::default(),
+            is_unsent_limited: Cell::new(false),
+            consumer_memory: OnceCell::new(),
             partial_request: Cell::new(None),
             parked: Cell::new(None),
             last_request_bytes: Cell::new(0),
@@ -339,6 +348,9 @@ impl Connection {
         authenticator: Option<&mut Authenticator>,
     ) -> Result<(), CloseReason> {
         let (broker, bytes) = (&self.broker, context.size() - PREFIX_BYTES);
+        if context.api.execution() == Execution::AwaitsRecords {
+            self.on_fetch();
+        }
         self.admit_to_start(context.concurrency(), bytes).await?;
         self.unmuted().await;
         let pending = match authenticator.filter(|authenticator| !authenticator.permits(&context, broker.io().now())) {
@@ -349,6 +361,15 @@ impl Connection {
         };
         self.push(pending.map_err(CloseReason::Rejected)?, bytes);
         Ok(())
+    }
+
+    fn on_fetch(&self) {
+        self.client.pace.on_fetch(self.last_active.get(), !self.is_writer_idle());
+        self.consumer_memory.get_or_init(|| {
+            let mut reservation = self.broker.core.memory_budget().empty_reservation(memory::Class::Connections);
+            reservation.force_resize(limits::CONSUMER_BYTES);
+            reservation
+        });
     }
 
     /// Returns true if the writer task has no response to wait for or to write, and so takes the next request at once.
@@ -367,6 +388,10 @@ impl Connection {
         window.is_starting = false;
         window.in_flight += 1;
         window.in_flight_bytes += bytes;
+        // Most connections have one request at a time, and the queue would begin with four places.
+        if window.queue.is_empty() {
+            window.queue.reserve_exact(1);
+        }
         window.queue.push_back(request);
     }
 
@@ -486,7 +511,7 @@ impl Connection {
         let mut started = self.changed.wait_until(oldest).await?;
         self.awaiting_since.set(Some(self.broker.io().coarse_now()));
         let response = started.pending.response().await;
-        let response = match self.holds(memory::Class::Responses) {
+        let response = match self.holds_large_response() {
             // Waiting could deadlock: later responses hold memory that is released only after this one is sent. Fall
             // back to the interim reservation.
             true => {
@@ -528,6 +553,10 @@ impl Connection {
             || self.window.borrow_mut().queue.iter_mut().any(|started| started.pending.holds(class))
     }
 
+    fn holds_large_response(&self) -> bool {
+        LARGE_RESPONSE_CLASSES.into_iter().any(|class| self.holds(class))
+    }
+
     fn complete_request(&self, bytes: usize) {
         let mut window = self.window.borrow_mut();
         window.in_flight -= 1;
@@ -546,10 +575,16 @@ impl Connection {
         let has_permit =
             chunks.iter().any(is_oversized) || chunks.last().is_some_and(|it| budget.allowance().covers(it));
         self.oversized_response_since.set(has_permit.then(|| self.broker.io().now()));
+        if chunks.iter().map(Bytes::len).sum::<usize>() > limits::SMALL_RESPONSE {
+            self.adapt_unsent_limit();
+        }
         self.unwritten.replace(chunks.into());
         self.has_own_memory.set(false);
+        let max_bytes =
+            if self.is_unsent_limited.get() { limits::MAX_SLOW_WRITE_BYTES } else { limits::MAX_WRITE_BYTES };
+        let first_began = self.broker.io().coarse_now();
         loop {
-            let piece = next_piece(&mut self.unwritten.borrow_mut());
+            let piece = next_piece(&mut self.unwritten.borrow_mut(), max_bytes);
             let Some(piece) = piece else { return Ok(()) };
             self.writing_since.set(Some(self.broker.io().coarse_now()));
             let written = self.stream.write(piece).await;
@@ -557,6 +592,21 @@ impl Connection {
             written?;
             self.last_active.set(self.broker.io().coarse_now());
             self.broker.io().stats().stages.respond.record(self.last_active.get().since(began));
+            if self.is_unsent_limited.get()
+                && self.last_active.get().since(first_began) >= limits::SHARED_RESPONSE_STALL
+            {
+                self.copy_out();
+            }
+        }
+    }
+
+    /// Limits the socket's unsent bytes while the client is a slow consumer that may have to take turns with others.
+    fn adapt_unsent_limit(&self) {
+        let turns = self.broker.core.memory_budget().limit(memory::Class::ResponsesSlow) / limits::FETCH_BATCH_BYTES;
+        let is_limited =
+            self.connections.count() > turns && self.client.is_consumer.get() && !self.client.pace.is_prompt();
+        if self.is_unsent_limited.replace(is_limited) != is_limited {
+            self.stream.limit_unsent_bytes(is_limited.then_some(limits::SLOW_UNSENT_BYTES));
         }
     }
 
@@ -606,7 +656,10 @@ async fn write_responses(connection: Rc<Connection>) {
             close = more.close;
             connection.mute(more.throttle);
             chunks.extend(more.chunks);
-            connection.write_reservations.borrow_mut().extend(more.reservation);
+            connection
+                .write_reservations
+                .borrow_mut()
+                .extend(more.reservation.into_iter().chain(more.interim_reservation));
         }
         connection.client.stats.count_responses(bytes);
         let written = connection.write(chunks).await;
@@ -633,16 +686,14 @@ async fn write_responses(connection: Rc<Connection>) {
     connection.changed.notify();
 }
 
-/// Removes up to [`limits::MAX_WRITE_BYTES`] bytes from the front of `chunks`. Returns `None` if `chunks` is empty.
-fn next_piece(chunks: &mut VecDeque<Bytes>) -> Option<Vec<Bytes>> {
+/// Removes up to `max_bytes` from the front of `chunks`. Returns `None` if `chunks` is empty.
+fn next_piece(chunks: &mut VecDeque<Bytes>, max_bytes: usize) -> Option<Vec<Bytes>> {
     const USUAL_CHUNKS: usize = 64;
-    if (1..=USUAL_CHUNKS).contains(&chunks.len())
-        && chunks.iter().map(Bytes::len).sum::<usize>() <= limits::MAX_WRITE_BYTES
-    {
+    if (1..=USUAL_CHUNKS).contains(&chunks.len()) && chunks.iter().map(Bytes::len).sum::<usize>() <= max_bytes {
         return Some(std::mem::take(chunks).into());
     }
     let mut piece = Vec::with_capacity(chunks.len().min(USUAL_CHUNKS));
-    let mut remaining = limits::MAX_WRITE_BYTES;
+    let mut remaining = max_bytes;
     while let Some(chunk) = chunks.front_mut().filter(|_| remaining > 0) {
         let part = chunk.split_to(remaining.min(chunk.len()));
         remaining -= part.len();
@@ -661,6 +712,8 @@ pub struct Connections {
     warnings: WarningThrottle,
     /// When this core last looked for connections to close because they hold memory while sending a request too slowly.
     last_eviction_at: Cell<Option<Instant>>,
+    /// The bytes by which the buffers that wait for the connections' next requests exceed the smallest read size.
+    read_ahead_bytes: Cell<usize>,
     /// Scratch space for encoding Produce responses. Empty between uses.
     response_buffer: RefCell<Vec<u8>>,
 }
@@ -672,6 +725,7 @@ impl Default for Connections {
             next: Cell::new(0),
             warnings: WarningThrottle::new(Duration::from_secs(1)),
             last_eviction_at: Cell::new(None),
+            read_ahead_bytes: Cell::new(0),
             response_buffer: RefCell::default(),
         }
     }
@@ -696,11 +750,22 @@ impl Connections {
     }
 
     /// Returns how many bytes a connection may read from its socket before it has seen the next request's length
-    /// prefix. The amount is limited because these bytes are not yet charged to the memory budget.
+    /// prefix. The amount is limited because a connection cannot wait for this memory.
     fn read_ahead(&self, broker: &Broker) -> usize {
         // Together, the connections may read ahead as much as the limit for ordinary requests.
         (broker.core.memory_budget().limit(memory::Class::Requests) / self.count().max(1))
             .max(*limits::READ_BYTES.start())
+    }
+
+    /// Like [`Self::read_ahead`], for a read that may wait for ever. A pending read cannot give its buffer back when more
+    /// connections arrive, so the buffers of all such reads have a common limit.
+    fn idle_read_ahead(&self, broker: &Broker, own_bytes: usize) -> usize {
+        let max_bytes = broker.core.memory_budget().limit(memory::Class::Requests) / 2;
+        if self.count() * *limits::READ_BYTES.start() > max_bytes {
+            return limits::CROWDED_READ_BYTES;
+        }
+        let left = max_bytes.saturating_sub(self.read_ahead_bytes.get() - own_bytes);
+        self.read_ahead(broker).min(*limits::READ_BYTES.start() + left)
     }
 
     fn list(&self) -> Vec<Rc<Connection>> {
@@ -754,14 +819,14 @@ mod tests {
         let (first, first_buffer) = shared(1, limits::MAX_WRITE_BYTES / 2);
         let (second, second_buffer) = shared(2, limits::MAX_WRITE_BYTES);
         let mut chunks = VecDeque::from([first, second]);
-        let piece = next_piece(&mut chunks).expect("there is a first piece");
+        let piece = next_piece(&mut chunks, limits::MAX_WRITE_BYTES).expect("there is a first piece");
         assert_eq!(piece.iter().map(Bytes::len).collect::<Vec<_>>(), [limits::MAX_WRITE_BYTES / 2; 2]);
         assert_eq!(copy_out(&mut chunks), limits::MAX_WRITE_BYTES / 2);
         drop(piece);
         assert_eq!((first_buffer.strong_count(), second_buffer.strong_count()), (0, 0));
-        let rest = next_piece(&mut chunks).expect("there is a second piece");
+        let rest = next_piece(&mut chunks, limits::MAX_WRITE_BYTES).expect("there is a second piece");
         assert_eq!(rest, [vec![2; limits::MAX_WRITE_BYTES / 2]]);
-        assert_eq!(next_piece(&mut chunks), None);
+        assert_eq!(next_piece(&mut chunks, limits::MAX_WRITE_BYTES), None);
     }
 
     #[test]

@@ -29,6 +29,10 @@ pub(super) struct FrameReader<'a> {
     size: usize,
     /// Whether the last read filled the buffer, which suggests that more data is waiting.
     was_filled: bool,
+    /// Whether the last read was limited to a piece of a request, and so says little about further data.
+    was_piece: bool,
+    /// The memory of the buffer for the latest read between requests, beyond the smallest read size.
+    read_ahead: Reservation,
     /// Memory reserved for the frame being received.
     held: Option<Reservation>,
     /// The permit for the frame being received, if that is oversized. It replaces the memory in `held`.
@@ -49,6 +53,8 @@ impl<'a> FrameReader<'a> {
             is_buffer_large: false,
             size: *limits::READ_BYTES.start(),
             was_filled,
+            was_piece: false,
+            read_ahead: connection.broker.core.memory_budget().empty_reservation(memory::Class::Connections),
             held,
             permit: None,
             began,
@@ -258,13 +264,15 @@ impl<'a> FrameReader<'a> {
         }
         let (wanted, max) = match piece {
             Some(piece) => (piece, piece),
-            None => plan_read(
-                size.min(connection.connections.read_ahead(&connection.broker)),
-                connection.last_request_bytes.get(),
-            ),
+            None => self.plan_read_ahead(size),
         };
+        self.was_piece = piece.is_some();
         // Several short reads share a small buffer.
         let min = *limits::READ_BYTES.start();
+        if piece.is_none() && wanted < min && self.buffer.is_empty() {
+            // The rest of a larger buffer would keep all of that allocated.
+            self.buffer = BytesMut::new();
+        }
         if wanted > min || self.buffer.capacity() - self.buffer.len() < wanted.min(min / 3) {
             io.reserve_for_read(&mut self.buffer, wanted);
             self.is_buffer_large |= self.buffer.capacity() > min;
@@ -293,6 +301,28 @@ impl<'a> FrameReader<'a> {
         Ok(())
     }
 
+    /// Plans a read of up to `size` bytes between two requests, and charges its buffer. See [`plan_read`].
+    fn plan_read_ahead(&mut self, size: usize) -> (usize, usize) {
+        let Connection { broker, connections, stream, last_request_bytes, .. } = &**self.connection;
+        let max_bytes = if self.was_filled && !self.was_piece {
+            connections.read_ahead(broker)
+        } else {
+            connections.idle_read_ahead(broker, self.read_ahead.bytes())
+        };
+        let (wanted, max) = plan_read(size.min(max_bytes), last_request_bytes.get());
+        // TLS has a second buffer, for the ciphertext.
+        let buffers = if stream.has_tls() { 2 } else { 1 };
+        self.charge_read_ahead(buffers * wanted.saturating_sub(*limits::READ_BYTES.start()));
+        (wanted, max)
+    }
+
+    fn charge_read_ahead(&mut self, bytes: usize) {
+        if bytes != self.read_ahead.bytes() {
+            self.connection.connections.read_ahead_bytes.update(|sum| sum - self.read_ahead.bytes() + bytes);
+            self.read_ahead.force_resize(bytes);
+        }
+    }
+
     /// Doubles the read size if this read filled the buffer, and halves it if less than a quarter was used.
     fn adapt(&mut self, read: usize, capacity: usize) {
         self.was_filled = read == capacity;
@@ -305,13 +335,19 @@ impl<'a> FrameReader<'a> {
     }
 }
 
+impl Drop for FrameReader<'_> {
+    fn drop(&mut self) {
+        self.charge_read_ahead(0);
+    }
+}
+
 /// Plans a read between two requests that may use `size` bytes of memory. Returns the buffer space to allocate and the
 /// maximum number of bytes to read.
 ///
 /// If a read ends inside a frame whose rest does not fit in the buffer, the received part is copied to a larger buffer.
 /// The plan avoids large copies, assuming that the next frames resemble the previous one of `last_frame` bytes.
 fn plan_read(size: usize, last_frame: usize) -> (usize, usize) {
-    let min = *limits::READ_BYTES.start();
+    let min = size.min(*limits::READ_BYTES.start());
     let headroom = last_frame + last_frame / 16;
     if last_frame > size {
         // Learn the frame's length first. The frame then gets a buffer of its own.

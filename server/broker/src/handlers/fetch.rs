@@ -32,12 +32,13 @@ use wire::protocol::messages::fetch::{
 use wire::protocol::{ErrorCode, Records, Str, Uuid};
 use wire::record::batches;
 
-use super::records::{ReadPositions, RecordMemory, prepare_remote_reads, wait_for_change};
+use super::records::{ReadPositions, prepare_remote_reads, wait_for_change};
 use super::route::{self, FanOut, LeaderHints, ShardParts};
 use crate::broker::Broker;
 use crate::handlers::access::{acls_may_have_changed, authorize, reauthorize};
 use crate::limits;
 use crate::quota::QuotaType;
+use crate::record_memory::RecordMemory;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::authorizer::{Operation, Resource};
 use crate::stats::report::Traffic;
@@ -98,7 +99,9 @@ pub async fn reply(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     if !may_send {
         in_flight.release_records();
     }
-    context.client.is_consumer.update(|is| is || in_flight.bytes() > 0);
+    let bytes = in_flight.bytes();
+    let has_backlog = has_backlog(&in_flight.parts, in_flight.mode);
+    context.client.is_consumer.update(|is| is || bytes > 0);
 
     in_flight.parts.iter().for_each(|part| part.count(&broker.traffic));
     let mut leaders = LeaderHints::new(broker, context);
@@ -118,8 +121,7 @@ pub async fn reply(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
         topics.iter_mut().map(|(key, partitions)| topic_response(key, std::mem::take(partitions))).collect();
     let response =
         FetchResponse { session_id, responses, node_endpoints: leaders.fetch_endpoints(), ..Default::default() };
-    let reply = context.respond(&response)?;
-    Ok(Response { reservation: Some(memory.into_reservation()), ..reply })
+    Ok(memory.finish(context.respond(&response)?, bytes, has_backlog, broker.io()))
 }
 
 /// Returns the bytes of memory used by the request's fetch session, or 0 if it has none.
@@ -258,6 +260,11 @@ impl PartitionFetch {
     }
 }
 
+/// Returns true if a size limit has left records of one of `parts` unread.
+fn has_backlog(parts: &[PartitionFetch], mode: ReadMode) -> bool {
+    parts.iter().any(|part| part.is_truncated(mode.read_committed))
+}
+
 /// A Fetch request in progress, with the results read so far.
 struct InFlightFetch<'a> {
     broker: &'a Broker,
@@ -272,7 +279,7 @@ struct InFlightFetch<'a> {
     /// two: the partition of the previous response, and the one with new records.
     parts: SmallVec<PartitionFetch, 2>,
     /// Memory reserved for the records that were read.
-    memory: RecordMemory,
+    memory: RecordMemory<'a>,
 }
 
 impl<'a> InFlightFetch<'a> {
@@ -312,7 +319,7 @@ impl<'a> InFlightFetch<'a> {
             min_bytes: usize::try_from(request.min_bytes).unwrap_or(0).min(max_bytes),
             max_bytes,
             parts: SmallVec::new(),
-            memory: RecordMemory::new(broker.core.memory_budget()),
+            memory: RecordMemory::new(broker.core.memory_budget(), &context.client.pace),
         };
         in_flight.look_up_marked().await;
         in_flight.choose_rack_followers(rack).await;
@@ -454,15 +461,16 @@ impl<'a> InFlightFetch<'a> {
             parts.iter().map(|part| part.max_bytes).fold(0, usize::saturating_add).min(self.max_bytes)
         };
         let all: usize = groups.iter().map(|group| wanted(&group.parts)).sum();
-        let memory = self.memory.try_reserve(all.min(self.max_bytes));
-        let share = |wanted: usize| match memory.unwrap_or(0) {
+        let now = self.broker.io().coarse_now();
+        let limit = self.memory.reserve_read(all.min(self.max_bytes), groups.len(), now);
+        let share = |wanted: usize| match limit.max_bytes {
             memory if memory >= all => wanted,
             memory => (wanted as u128 * memory as u128 / all as u128) as usize,
         };
         let send = |ShardParts { shard, positions, parts }: ShardParts<ReadFrom>| {
             let read_committed = self.mode.read_committed;
             let read =
-                Read { read_committed, max_bytes: share(wanted(&parts)), min_one_batch: memory.is_some(), parts };
+                Read { read_committed, max_bytes: share(wanted(&parts)), min_one_batch: limit.min_one_batch, parts };
             let slots = positions.iter().map(|position| self.parts[*position].slot).collect();
             let watcher = Watcher { marks: self.fetch.partitions.subscription.marks().clone(), slots };
             (positions, self.broker.core.request(shard, Request::Fetch(read, watcher)))
@@ -476,6 +484,9 @@ impl<'a> InFlightFetch<'a> {
                 part.set_result(result);
             }
         }
+        if !self.memory.review_read(self.bytes(), || has_backlog(&self.parts, self.mode), now) {
+            self.drop_records_from(0);
+        }
         self.settle_memory();
         Ok(())
     }
@@ -488,7 +499,12 @@ impl<'a> InFlightFetch<'a> {
         }
         let sizes: Vec<usize> = self.parts.iter().map(PartitionFetch::bytes).collect();
         let kept = self.memory.settle_prefix(&sizes);
-        for part in &mut self.parts[kept..] {
+        self.drop_records_from(kept);
+    }
+
+    /// Drops the records of the partitions from the position `first` on, as if the read's size limit had excluded them.
+    fn drop_records_from(&mut self, first: usize) {
+        for part in &mut self.parts[first..] {
             part.result.exceeds_limit |= part.available_bytes > 0;
             (part.result.records, part.available_bytes) = (Vec::new(), 0);
         }
@@ -510,11 +526,10 @@ impl<'a> InFlightFetch<'a> {
         };
         let has_remote_records = |part: &PartitionFetch| part.result.is_remote && part.available_bytes > 0;
         let urgent = |part: &PartitionFetch| has_error(part) || part.is_urgent() || has_remote_records(part);
-        let is_truncated = |part: &PartitionFetch| part.is_truncated(self.mode.read_committed);
         (self.parts.len() == self.partition_count() && self.parts.iter().all(|part| part.id.is_err()))
             || self.parts.iter().any(urgent)
             || self.available_bytes() >= self.min_bytes
-            || (self.available_bytes() > 0 && self.parts.iter().any(is_truncated))
+            || (self.available_bytes() > 0 && has_backlog(&self.parts, self.mode))
     }
 
     /// Re-reads partitions as records arrive, until the fetch is satisfied, `deadline` passes or the client
@@ -531,7 +546,7 @@ impl<'a> InFlightFetch<'a> {
             let wait_deadline = self.context.wait_deadline(budget, self.partition_count(), deadline);
             if self.memory.has_shortfall() {
                 let (Ok(until) | Err(until)) = wait_deadline;
-                if client.unless_closing(io.timeout_at(until, self.memory.wait())).await.flatten().is_none() {
+                if client.unless_closing(io.timeout_at(until, self.memory.wait(io))).await.flatten().is_none() {
                     break;
                 }
                 self.read_all().await?;
@@ -544,6 +559,9 @@ impl<'a> InFlightFetch<'a> {
                 return self.read_all().await;
             }
             has_dropped_records = self.available_bytes() > 0;
+            if !has_backlog(&self.parts, self.mode) {
+                client.pace.on_end_of_log();
+            }
             self.release_records();
             let missing = self.min_bytes - self.available_bytes();
             let loads = self.offsets_by_shard(|_, part| part.result.loading_offset);
@@ -556,7 +574,7 @@ impl<'a> InFlightFetch<'a> {
         if client.is_closing() {
             self.release_records();
         } else if has_dropped_records && self.memory.has_shortfall() {
-            let reserved = io.timeout(limits::WAIT_WITHOUT_MEMORY, self.memory.wait());
+            let reserved = io.timeout(limits::WAIT_WITHOUT_MEMORY, self.memory.wait(io));
             if client.unless_closing(reserved).await.flatten().is_some() {
                 self.read_all().await?;
             }

@@ -16,7 +16,8 @@ use crate::request::{ConnectionError, RequestContext, Response};
 use crate::response_memory::wait_for_memory;
 use crate::security::authorizer::{Operation, Resource};
 use crate::stats::node::{
-    core_reports, dir_reports, disk_reports, follower_reports, latencies, producer_memory, slow_nodes, storage_faults,
+    core_reports, dir_reports, disk_reports, fetch_memory, follower_reports, latencies, producer_memory, slow_nodes,
+    storage_faults,
 };
 use crate::stats::ranking::Ranking;
 use crate::stats::report::{MAX_REPORT_ROWS, NodeStats, NodeStatsRequest, SlowBrokerReport, TopicReport};
@@ -106,6 +107,7 @@ async fn report(broker: &Broker, context: &RequestContext, request: NodeStatsReq
         producer_memory: producer_memory(&cores, |topic| {
             allows(broker, context, Operation::Describe, Resource::Topic(topic))
         }),
+        fetch_memory: fetch_memory(&cores),
         cpu_times,
         followers: follower_reports(&cores, node.shards),
         slow_brokers: slow.collect(),

@@ -36,12 +36,13 @@ use wire::protocol::messages::share_fetch::{
 };
 use wire::protocol::{Decoder, ErrorCode, Records, Str, Uuid};
 
-use super::records::{ReadPositions, RecordMemory, prepare_remote_reads, wait_for_change};
+use super::records::{ReadPositions, prepare_remote_reads, wait_for_change};
 use super::route::{self, FanOut, LeaderHints, ShardParts};
 use crate::broker::Broker;
 use crate::handlers::access::{acls_may_have_changed, authorize, reauthorize};
 use crate::limits;
 use crate::quota::QuotaType;
+use crate::record_memory::RecordMemory;
 use crate::request::{ConnectionError, RequestContext, Response};
 use crate::security::authorizer::{Operation, Resource};
 use crate::stats::report::Traffic;
@@ -140,10 +141,11 @@ pub async fn fetch(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
         context.throttle(context.quotas.record(&context.client, context.client_id(), QuotaType::Fetch, bytes as f64));
     }
     in_flight.parts.iter().for_each(|part| part.count(&broker.traffic));
+    let has_backlog = in_flight.parts.iter().any(|part| part.id.is_ok() && !in_flight.is_at_end(part.slot));
     let response = in_flight.response(context, &acknowledged).await;
     let response = context.respond(&response)?;
     in_flight.memory.force_settle(bytes);
-    Ok(Response { reservation: Some(in_flight.memory.into_reservation()), ..response })
+    Ok(in_flight.memory.finish(response, bytes, has_backlog, broker.io()))
 }
 
 /// Validates the fields that version 2 adds, and returns the acquire mode or the message for INVALID_REQUEST.
@@ -352,13 +354,13 @@ struct InFlightShareFetch<'a> {
     connection: u64,
     lock_ms: i32,
     /// Memory reserved for the acquired records.
-    memory: RecordMemory,
+    memory: RecordMemory<'a>,
 }
 
 impl<'a> InFlightShareFetch<'a> {
     fn new(
         broker: &'a Broker,
-        context: &RequestContext,
+        context: &'a RequestContext,
         request: &ShareFetchRequest<'_>,
         mode: AcquireMode,
         session: &'a SessionKey,
@@ -386,7 +388,7 @@ impl<'a> InFlightShareFetch<'a> {
             batch_size: request.batch_size.into(),
             connection: global_connection_id(broker, context.client.connection_id),
             lock_ms: lock_ms(broker, &session.group),
-            memory: RecordMemory::new(broker.core.memory_budget()),
+            memory: RecordMemory::new(broker.core.memory_budget(), &context.client.pace),
         }
     }
 
@@ -458,7 +460,7 @@ impl<'a> InFlightShareFetch<'a> {
             let wait_deadline = context.wait_deadline(self.broker.core.memory_budget(), partitions, deadline);
             if self.memory.has_shortfall() {
                 let (Ok(until) | Err(until)) = wait_deadline;
-                if client.unless_closing(io.timeout_at(until, self.memory.wait())).await.flatten().is_none() {
+                if client.unless_closing(io.timeout_at(until, self.memory.wait(io))).await.flatten().is_none() {
                     return Ok(());
                 }
                 continue;
@@ -486,7 +488,8 @@ impl<'a> InFlightShareFetch<'a> {
             return Ok(());
         }
         // Acquire nothing without memory. The caller waits for memory and retries.
-        let Some(mut bytes_left) = self.memory.try_reserve(self.max_bytes) else { return Ok(()) };
+        let now = self.broker.io().coarse_now();
+        let Some(mut bytes_left) = self.memory.reserve_acquisition(self.max_bytes, now) else { return Ok(()) };
         let mut records_left = self.max_records;
         for ShardParts { shard, positions, parts } in groups {
             if bytes_left == 0 && self.bytes() > 0 {

@@ -186,6 +186,9 @@ fn identity(text: &mut Renderer<'_>, node: &Node) {
         help,
         text.sum(|core| &core.connections.throttled_ns) as f64 / 1e9,
     );
+    let help = "Fetches that returned no records although some were available, because response memory was short.";
+    let count = text.sum(|core| &core.connections.fetches_without_memory);
+    text.one("corelog_fetches_without_memory_total", "counter", help, count);
     let help = "Partitions led by this broker whose preferred leader is another broker.";
     let count = non_preferred_leaders(&node.image, node.settings.node_id);
     text.metadata_value(node, "corelog_non_preferred_leaders", help, count);

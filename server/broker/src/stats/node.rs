@@ -10,7 +10,8 @@ use engine_runtime::stats::limits::{Limit, LimitSummary};
 use engine_runtime::stats::{ApiStats, BOUNDS_US, BUCKETS, CoreStats, Counter, FullReason, Gauge, Histogram};
 
 use super::report::{
-    CoreReport, DirReport, DiskReport, FollowerReport, Latencies, ProducerMemoryReport, StorageFaults,
+    CoreReport, DirReport, DiskReport, FetchMemoryReport, FollowerReport, Latencies, ProducerMemoryReport,
+    StorageFaults,
 };
 
 /// Returns a report for each of `cores`. The first `shards` of them are shards, and the last is the metadata core.
@@ -135,6 +136,14 @@ pub(crate) fn producer_memory(cores: &[Arc<CoreStats>], is_visible: impl Fn(&str
         used_bytes: usage.used as u64,
         capacity_bytes: usage.capacity as u64,
         largest_partition: is_named.then_some(largest),
+    }
+}
+
+/// Returns the consumers of `cores` that compete for response memory.
+pub(crate) fn fetch_memory(cores: &[Arc<CoreStats>]) -> FetchMemoryReport {
+    FetchMemoryReport {
+        starved_consumers: cores.iter().map(|core| core.connections.starved_consumers.get() as u64).sum(),
+        blocked_consumers: cores.iter().map(|core| core.connections.blocked_consumers.get() as u64).sum(),
     }
 }
 

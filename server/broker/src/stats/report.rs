@@ -65,6 +65,8 @@ pub struct NodeStats {
     pub is_vote_missing: bool,
     /// The memory for producer state on the fullest shard.
     pub producer_memory: ProducerMemoryReport,
+    /// The consumers that wait for response memory, and those that hold it.
+    pub fetch_memory: FetchMemoryReport,
     /// `None` unless the request asks for them and the kernel provides them.
     pub cpu_times: Option<CpuTimes>,
     /// The brokers with which this broker replicates.
@@ -169,6 +171,16 @@ pub struct ProducerMemoryReport {
     /// The partition with the most producers, such as `orders-3`. `None` if less than half of the capacity is in use,
     /// or if the caller may not describe the topic.
     pub largest_partition: Option<String>,
+}
+
+/// The consumers of a broker that compete for response memory.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct FetchMemoryReport {
+    /// The connections that have waited at least two seconds for the memory to read their records.
+    pub starved_consumers: u64,
+    /// The connections that have left a response with records unread for at least half a second.
+    pub blocked_consumers: u64,
 }
 
 /// The problems of a broker's storage. The default is that there are none.

@@ -19,13 +19,14 @@ pub(in crate::admin) fn diagnose(facts: &Facts, subject: &Subject) -> Explanatio
         Subject::Partition(_) | Subject::Topic(_) => {
             findings.extend(of_partitions().into_iter().chain(mirrors::diagnose(facts, subject)));
             findings.extend(nodes::producers_of_topics(facts));
+            findings.extend(nodes::starved_consumers_of_leaders(facts));
             findings.extend(slow::of_replicas(facts));
         }
         Subject::Group(_) => {
             let is_share =
                 facts.groups.iter().any(|it| it.current.as_ref().is_ok_and(|it| it.kind == GroupKind::Share));
             let of_nodes = facts.nodes.keys().filter(|_| is_share).filter_map(|id| nodes::dead_letters(facts, *id));
-            findings.extend(of_groups().chain(of_nodes));
+            findings.extend(of_groups().chain(of_nodes).chain(nodes::starved_consumers_of_leaders(facts)));
         }
         Subject::Node(id) => findings.extend(nodes::diagnose(facts, *id).into_iter().chain(nodes::skew(facts, *id))),
         Subject::Cluster => {

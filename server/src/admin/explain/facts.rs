@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use corelog_broker::stats::report::{ProducerMemoryReport, StorageFaults};
+use corelog_broker::stats::report::{FetchMemoryReport, ProducerMemoryReport, StorageFaults};
 use corelog_broker::stats::summary::{Marks, NodeConditions, PartitionCounts, Slowness};
 use engine::mirror::api::{MirrorStatus, TopicStatus};
 use engine_control::controller::operations::api::{BalanceReport, Goal, NodeLoad, OperationStatus};
@@ -93,6 +93,7 @@ pub(in crate::admin) struct NodeFacts {
     pub listeners_without_signing_keys: Vec<String>,
     pub faults: StorageFaults,
     pub producer_memory: ProducerMemoryReport,
+    pub fetch_memory: FetchMemoryReport,
     pub stalled_cores: Vec<usize>,
     /// A directory on each disk that is at its IOPS limit, and that limit.
     pub iops_limits: Vec<(String, u64)>,

@@ -68,6 +68,7 @@ pub(crate) enum Cause {
     UploadsStalled,
     DeadLettersStalled,
     TooManyProducers,
+    ConsumersStarved,
     NodeCatchingUp,
     UnderReplicated,
     ReplicaCatchingUp,

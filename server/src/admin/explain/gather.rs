@@ -395,6 +395,7 @@ impl<'c> Survey<'c> {
                     stats.disks.iter().find_map(|it| Some((it.path.clone(), it.writing_twice_limit?)));
                 node.iops_limits = stats.disks.into_iter().filter_map(|it| Some((it.path, it.iops_limit?))).collect();
                 node.producer_memory = stats.producer_memory;
+                node.fetch_memory = stats.fetch_memory;
                 node.expects_vote = stats.is_vote_missing;
                 node.listeners_without_signing_keys = stats.listeners_without_signing_keys;
                 node.stalled_cores = stats.unresponsive_cores;

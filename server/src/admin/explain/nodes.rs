@@ -115,6 +115,7 @@ pub(super) fn diagnose(facts: &Facts, id: i32) -> Vec<Finding> {
         node.writing_twice(),
         dead_letters(facts, id),
         producers(facts, id),
+        starved_consumers(facts, id),
         missing_authorizer(facts, id),
         missing_signing_keys(facts, id),
     ];
@@ -181,6 +182,26 @@ pub(super) fn producers_of_topics(facts: &Facts) -> impl Iterator<Item = Finding
         let (topic, _) = node.producer_memory.largest_partition.as_ref()?.rsplit_once('-')?;
         producers(facts, *id).filter(|_| facts.partitions.keys().any(|it| it.topic == topic))
     })
+}
+
+/// Returns the finding that consumers of node `id` get no memory for their records.
+pub(super) fn starved_consumers(facts: &Facts, id: i32) -> Option<Finding> {
+    let memory = &facts.nodes.get(&id)?.fetch_memory;
+    (memory.starved_consumers > 0).then(|| {
+        let starved = count_is(memory.starved_consumers as usize, "consumer");
+        let blocked = count_is(memory.blocked_consumers as usize, "consumer");
+        Finding::new(Cause::ConsumersStarved, format!("{starved} waiting for response memory on node {id}."))
+            .detail(format!("{blocked} slow to read a response, which holds that memory."))
+            .detail("Slow and new consumers take turns, and their fetches return no records in between.")
+            .step("find the consumers that have stopped polling, or that read over a slow link", None)
+            .step("increase --memory, so that more of them are served at once", None)
+    })
+}
+
+/// Returns the findings of [`starved_consumers`] for the leaders of the partitions in `facts`.
+pub(super) fn starved_consumers_of_leaders(facts: &Facts) -> impl Iterator<Item = Finding> {
+    let is_leader = |id: &&i32| facts.partitions.values().any(|it| it.leader == Some(**id));
+    facts.nodes.keys().filter(is_leader).filter_map(|id| starved_consumers(facts, *id))
 }
 
 fn unknown(facts: &Facts, id: i32) -> Finding {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use corelog_broker::stats::report::{ProducerMemoryReport, StorageFaults};
+use corelog_broker::stats::report::{FetchMemoryReport, ProducerMemoryReport, StorageFaults};
 use corelog_broker::stats::summary::{Election, Handover, LogEnd, Marks, Slowness};
 use engine::mirror::api::{MirrorStatus, PartitionStatus, State, Stop, StopReason, TopicStatus};
 use engine_metadata::degraded::SlowCause;
@@ -449,6 +449,19 @@ fn the_partition_with_the_most_producers_is_named() {
         assert_eq!(summaries(94, "orders-0", subject), [expected]);
     }
     assert!(summaries(94, "orders-old-0", Subject::Partition(id(0))).is_empty());
+}
+
+#[test]
+fn consumers_that_wait_for_memory_are_reported() {
+    for subject in [Subject::Cluster, Subject::Node(0), Subject::Partition(id(0))] {
+        let summaries = |starved_consumers| {
+            let mut facts = cluster(1);
+            node(&mut facts, 0).fetch_memory = FetchMemoryReport { starved_consumers, blocked_consumers: 4 };
+            Vec::from_iter(diagnosis::diagnose(&facts, &subject).findings.into_iter().map(|it| it.summary))
+        };
+        assert!(summaries(0).is_empty());
+        assert_eq!(summaries(36), ["36 consumers are waiting for response memory on node 0."]);
+    }
 }
 
 #[test]

@@ -183,6 +183,11 @@ impl LinuxStream {
         system::unread_bytes(self.socket.as_fd())
     }
 
+    /// See [`crate::io::Stream::limit_unsent_bytes`].
+    pub(crate) fn limit_unsent_bytes(&self, max_bytes: Option<u32>) {
+        system::limit_unsent_bytes(self.socket.as_fd(), max_bytes.unwrap_or(0));
+    }
+
     /// Detaches the connection so that it can move to another core; see [`crate::io::Stream::detach`].
     ///
     /// Returns `None` if a clone or an unfinished operation still uses the socket. That includes an operation

@@ -53,6 +53,8 @@ struct Pipe {
     /// Number of bytes that the sender has written and the receiver has not yet read, including those still in transit.
     buffered: usize,
     window: usize,
+    /// The limit on the bytes in `unsent`.
+    max_unsent: usize,
     last_arrival: u64,
     /// Number of sent items that are due to arrive but are held back by a simulated network partition.
     held_back: usize,
@@ -178,6 +180,7 @@ impl Pipe {
             arrived: VecDeque::new(),
             buffered: 0,
             window,
+            max_unsent: usize::MAX,
             last_arrival: 0,
             held_back: 0,
             ended: false,
@@ -307,6 +310,13 @@ impl SimStream {
         let net = self.0.io.sim.net.borrow();
         let incoming = net.connections.get(&self.0.connection).map(|both| &both.pipes[1 - self.0.side]);
         incoming.map_or(0, |pipe| pipe.buffered - pipe.unsent.bytes.len())
+    }
+
+    /// See [`crate::io::Stream::limit_unsent_bytes`]. Only an impaired link has unsent bytes.
+    pub(crate) fn limit_unsent_bytes(&self, max_bytes: Option<u32>) {
+        if let Some(both) = self.0.io.sim.net.borrow_mut().connections.get_mut(&self.0.connection) {
+            both.pipes[self.0.side].max_unsent = max_bytes.map_or(usize::MAX, |bytes| bytes as usize);
+        }
     }
 
     /// Releases the connection for a move to another core; see [`crate::io::Stream::detach`].
@@ -566,7 +576,8 @@ impl Sim {
             let impairment = impaired_links.get(&connection.link(pipe_index));
             let pipe = &mut connection.pipes[pipe_index];
             let window = pipe.window.max(impairment.map_or(0, Impairment::min_window));
-            let mut capacity = window.saturating_sub(pipe.buffered);
+            let mut capacity =
+                window.saturating_sub(pipe.buffered).min(pipe.max_unsent.saturating_sub(pipe.unsent.bytes.len()));
             if capacity == 0 {
                 return;
             }

@@ -93,9 +93,9 @@ impl Tails {
         self.max_undrained
     }
 
-    /// Like [`Tails::undrained_limit`], but lower while oversized uses of memory leave too little.
+    /// Like [`Tails::undrained_limit`], but lower while other uses of memory leave too little.
     pub(in crate::shard) fn current_undrained_limit(&self) -> usize {
-        self.max_undrained.min(self.left_by_allowance() / 2)
+        self.context.memory_budget.bytes_for_undrained().min(self.left_by_allowance() / 2)
     }
 
     /// Returns the bytes that the node's allowance leaves for the tails. Appends can continue with the lowest result.
@@ -121,9 +121,12 @@ impl Tails {
         loop {
             let grant = watch.latest_grant();
             if allowance.used() == 0 {
-                set_pool_limit(pool_bytes);
+                set_pool_limit(if budget.is_filled_by_state() { 0 } else { pool_bytes });
                 watch.grant_after(grant).await;
                 confirmed_at = io.now();
+                // Long-lived state may have grown.
+                trim_disk_reads();
+                self.evict_all().await;
                 continue;
             }
             self.retain_at_most(0);
@@ -162,7 +165,7 @@ impl Tails {
     fn update_grant(&self) -> CacheGrant {
         let usage = CacheUsage {
             contribution: self.context.memory_budget.bytes_for_tails(),
-            min_budget: self.max_undrained.max(self.undrained.bytes()),
+            min_budget: self.context.memory_budget.min_tail_bytes().max(self.undrained.bytes()),
             used: self.cached_bytes() + self.bypass_bytes(),
             retained: self.retained.get(),
         };

@@ -223,7 +223,7 @@ pub(crate) const MAX_CONCURRENT_DRAINS: usize = 8;
 
 /// Maximum number of segments that one core flushes concurrently. The file system combines concurrent flushes, so
 /// flushing a thousand partitions takes only tens of file system commits.
-pub(crate) const MAX_CONCURRENT_FLUSHES: usize = 16;
+pub(crate) const MAX_CONCURRENT_FLUSHES: usize = 32;
 
 /// Maximum bytes of a segment that one checksum covers. Each entry of the segment's offset index stores a checksum for
 /// a range of consecutive batches. A batch larger than this limit forms a range by itself.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use engine::node::BypassPolicy;
 use engine_runtime::io::sim::DiskProfile;
 
 use super::machine::{Machine, Setup};
@@ -111,6 +112,34 @@ fn relaxed_producers_keep_the_queue_of_a_saturated_disk_short() {
         println!("{partitions} partitions: share {share:.2}, p99 {p99:?}, flushed {flushed:?}, quiet {quiet:?}");
         assert!(share >= min_share && p99 <= ms(120) && flushed <= ms(60) && quiet <= ms(1));
     }
+}
+
+#[test]
+fn a_stalled_relaxed_log_leaves_the_budget_to_the_others() {
+    let machine = Machine::start(Setup {
+        journal_bypass: BypassPolicy::MinBatch(1),
+        durability: "relaxed",
+        live_partitions: 1,
+        batch_bytes: 100_000,
+        ..Setup::new(DiskProfile::CLOUD, 1)
+    });
+    let neighbor = machine.offer_to_neighbor("relaxed");
+    let _load = machine.saturate(40);
+    assert!(machine.sample_for(&neighbor, ms(700)).percentile(50) > ms(1), "a large batch waits for the budget");
+    let (world, node) = (&machine.broker.world, machine.broker.node);
+    world.hang_file(node, "/data/live-0/00000000000000000000.log".as_ref(), ms(5_000));
+    world.run_for(ms(400));
+    assert!(machine.sample_for(&neighbor, ms(700)).percentile(50) < ms(1));
+}
+
+/// No log becomes due, and the journal has space for all batches.
+#[test]
+#[ignore = "long"]
+fn logs_that_are_too_small_for_a_drain_give_up_their_memory() {
+    let setup = Setup { live_partitions: 10_000, batch_bytes: 12_000, ..Setup::new(DiskProfile::NVME, 1) };
+    let machine = Machine::start(Setup { shard_memory_bytes: 512 << 20, shard_journal_bytes: 512 << 20, ..setup });
+    machine.sample_batches(&machine.saturate_all(IN_FLIGHT), 9_500);
+    assert!(machine.total(|stats| stats.housekeeping.drained_bytes.get()) >= 25 << 20);
 }
 
 #[test]

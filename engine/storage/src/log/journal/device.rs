@@ -197,6 +197,11 @@ impl Device {
         self.0.unpublished.borrow_mut().0.appended_bytes += bytes as u64;
     }
 
+    /// Records that an append of this shard has to wait until drains have freed memory.
+    pub(crate) fn on_append_held(&self) {
+        self.0.unpublished.borrow_mut().0.held_appends += 1;
+    }
+
     /// Records that `bytes` have bypassed this shard's journal, which is on this device.
     pub(crate) fn on_bypassed(&self, bytes: usize) {
         self.0.unpublished.borrow_mut().0.bypassed_bytes += bytes as u64;

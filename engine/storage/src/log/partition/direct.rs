@@ -27,7 +27,8 @@ use std::time::Duration;
 use engine_runtime::io::Io;
 use engine_runtime::io::fault::DiskFault;
 use engine_runtime::limits::{
-    EXTENTS_JOURNAL_BYTES, MAX_EARLY_ROLLS, MAX_PENDING_RANGES_IN_BYPASS, SEGMENT_WRITE_BYTES,
+    CHECKSUM_RANGE_BYTES, EXTENTS_JOURNAL_BYTES, MAX_EARLY_ROLLS, MAX_PENDING_RANGES, MAX_PENDING_RANGES_IN_BYPASS,
+    SEGMENT_WRITE_BYTES,
 };
 use futures_lite::future::{or, zip};
 pub(crate) use queue::QueueLevel;
@@ -45,6 +46,8 @@ use crate::log::segment::{IndexWriteOutcome, Segment, SegmentWrite};
 
 /// Maximum number of writes after which the writer releases the segment files and checks that they still exist.
 const MAX_WRITES_PER_LOCK: usize = 64;
+/// The number of small writes that share one write of the index.
+const WRITES_PER_INDEX_WRITE: usize = 64;
 /// How long the writer leaves the segment files to a task that is waiting for them. That task may have a lower priority.
 const HANDOFF_TIMEOUT: Duration = Duration::from_millis(2);
 /// The size from which a write starts at once, however many others are in flight.
@@ -291,7 +294,10 @@ impl<'a> DirectWriter<'a> {
     /// Writes the pending index entries before there are too many for a checkpoint. If the index file is bad, a later
     /// flush that has the segment files to itself abandons the segment.
     async fn write_index(&self) -> io::Result<()> {
-        let sync = self.log.borrow().active_segment().prepare_index_sync(MAX_PENDING_RANGES_IN_BYPASS / 2);
+        // Every checkpoint repeats the pending entries, so a log with small writes keeps fewer.
+        let entries = WRITES_PER_INDEX_WRITE * self.log.borrow().bypass.average_write() / CHECKSUM_RANGE_BYTES;
+        let max_pending = entries.clamp(MAX_PENDING_RANGES, MAX_PENDING_RANGES_IN_BYPASS / 2);
+        let sync = self.log.borrow().active_segment().prepare_index_sync(max_pending);
         let Some(sync) = sync else { return Ok(()) };
         if matches!(sync.run().await?, IndexWriteOutcome::Written)
             && let Some(active) = self.log.borrow_mut().segments.active.as_mut()

@@ -29,8 +29,8 @@ use crate::log::{Log, PartitionId};
 use crate::shard::context::ShardContext;
 
 /// The most full journal files that undrained batches may keep in use. Of the others, one is being written, one is the
-/// spare, and one waits for a checkpoint.
-const MAX_KEPT_FILES: u64 = JOURNAL_FILES as u64 - 3;
+/// spare, and two wait for a checkpoint, which can take as long as a saturated shard needs for a file.
+const MAX_KEPT_FILES: u64 = JOURNAL_FILES as u64 - 4;
 
 /// The time after which a drain is urgent in any case. Other shards could otherwise use up the device's window.
 const MAX_PACED_TIME: Duration = Duration::from_secs(1);
@@ -81,7 +81,11 @@ impl Drainer {
 
     /// Returns true if no drain or flush is running.
     pub(super) fn is_idle(&self) -> bool {
-        self.drains.get() == 0 && self.flushes.get() == 0
+        !self.is_draining() && self.flushes.get() == 0
+    }
+
+    pub(super) fn is_draining(&self) -> bool {
+        self.drains.get() > 0
     }
 
     /// Returns the drain window in bytes. A batch waits for up to 11/8 of it, and half of it is undrained on average.
@@ -155,7 +159,7 @@ impl Drainer {
         self.start_drains();
         let delay = self.due.borrow().front().map_or(0.0, |(due_at, _)| self.delay(*due_at));
         // The end of a running drain repeats this decision.
-        self.store.tails.pace_appends(delay >= LATE_DELAY && self.drains.get() > 0);
+        self.store.tails.pace_appends(delay >= LATE_DELAY && self.is_draining());
     }
 
     fn start_drains(self: &Rc<Self>) {
@@ -201,8 +205,7 @@ impl Drainer {
     /// Returns the urgency of a drain that became due at the journal position `due_at`; 1 or more allows no delay.
     fn urgency(&self, due_at: u64) -> f64 {
         let ShardContext { journal, stopping, .. } = &*self.context;
-        if stopping.get() || journal.files_in_use() as u64 > MAX_KEPT_FILES + 2 || self.store.tails.is_short_of_memory()
-        {
+        if stopping.get() || journal.files_in_use() >= JOURNAL_FILES || self.store.tails.is_short_of_memory() {
             return 1.0;
         }
         self.delay(due_at) / URGENT_DELAY

@@ -134,7 +134,9 @@ impl Housekeeper {
     pub(in crate::shard) fn on_commit_group(&self, file_sequence: u64) {
         self.drainer.start_due();
         let is_new_file = self.committed_file.replace(file_sequence) != file_sequence;
-        let is_short = || self.must_drain_for_memory() || self.needs_checkpoint_for_memory();
+        // The end of a drain asks for further work by itself.
+        let is_short =
+            || self.must_drain_for_memory() && !self.drainer.is_draining() || self.needs_checkpoint_for_memory();
         if is_new_file || !self.is_busy.get() && (is_short() || self.needs_checkpoint_for_restart()) {
             self.wake();
         }

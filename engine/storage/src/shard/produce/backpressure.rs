@@ -135,6 +135,7 @@ impl Shard {
             self.wait_or_reject(id, self.context.journal.wait_for_capacity(size), deadline).await?;
         }
         if !self.store.tails.has_memory() {
+            self.context.journal.device().on_append_held();
             self.housekeeper.wake();
             self.wait_or_reject(
                 id,

@@ -57,7 +57,7 @@ const MAX_DOUBLINGS: u32 = 5;
 /// Test: `failed_trials_with_small_backlogs_are_rarer`.
 const MIN_SMALL_BACKOFF: Duration = Duration::from_secs(30);
 /// The durable writes in flight from which such a trial begins. A busy CPU alone can delay fewer writes.
-const MIN_SMALL_QUEUE_DEPTH: f64 = 5.0;
+const MIN_DEEP_QUEUE: f64 = 5.0;
 /// The time without congestion after which failed trials are forgotten.
 const BACKOFF_RESET_TIME: Duration = Duration::from_secs(8);
 
@@ -68,6 +68,8 @@ pub(super) struct Totals {
     pub bypassed_bytes: u64,
     /// Bytes of the writes that no producer waits for.
     pub background_bytes: u64,
+    /// How often an append has waited for the drains, which keeps the queue of the device short.
+    pub held_appends: u64,
     durable_writes: u64,
     durable_bytes: u64,
     /// The durations of the durable writes, and their unloaded times.
@@ -76,6 +78,8 @@ pub(super) struct Totals {
     /// The length of the closed periods among these sums, and of the congested ones.
     seconds: f64,
     congested_seconds: f64,
+    /// The length of the congested periods with held appends, or with [`MIN_DEEP_QUEUE`] writes in flight.
+    overloaded_seconds: f64,
 }
 
 impl Totals {
@@ -91,6 +95,8 @@ impl Totals {
             appended_bytes: self.appended_bytes + other.appended_bytes,
             bypassed_bytes: self.bypassed_bytes + other.bypassed_bytes,
             background_bytes: self.background_bytes + other.background_bytes,
+            held_appends: self.held_appends + other.held_appends,
+            overloaded_seconds: self.overloaded_seconds + other.overloaded_seconds,
             durable_writes: self.durable_writes + other.durable_writes,
             durable_bytes: self.durable_bytes + other.durable_bytes,
             busy_seconds: self.busy_seconds + other.busy_seconds,
@@ -197,8 +203,13 @@ impl BypassControl {
         }
         // A congested device also has a durable write in flight on average.
         // Test: `rare_slow_writes_begin_no_trial`.
-        if period.busy_seconds >= scale * seconds.max(CONGESTED_SLOWDOWN * period.unloaded_seconds) {
+        let has_queue = period.busy_seconds >= scale * seconds.max(CONGESTED_SLOWDOWN * period.unloaded_seconds);
+        // Test: `appends_that_wait_for_drains_begin_a_trial`.
+        if has_queue || period.held_appends > 0 {
             period.congested_seconds = seconds;
+            if period.held_appends > 0 || period.busy_seconds >= MIN_DEEP_QUEUE * seconds {
+                period.overloaded_seconds = seconds;
+            }
             self.congested_at = now;
         }
         self.best_rate *= 0.5f64.powf(seconds / BEST_RATE_HALF_LIFE_SECONDS);
@@ -221,7 +232,7 @@ impl BypassControl {
                 }
                 self.recent.clear();
                 self.admits_small_backlogs = now >= self.next_small_trial_at
-                    && recent.busy_seconds >= MIN_SMALL_QUEUE_DEPTH * recent.seconds
+                    && recent.overloaded_seconds >= recent.seconds / 2.0
                     && self.trip.is_some_and(|trip| has_iops_to_spare(self.best_rate, trip));
                 // The appends exceed half of the writes for as long as the drains fall behind.
                 // Test: `a_trial_passes_although_the_drains_have_fallen_behind`.
@@ -286,6 +297,7 @@ mod tests {
         /// The durable writes would take this share of the time on the idle disk.
         unloaded_share: f64,
         has_busy_log: bool,
+        held_appends: u64,
     }
 
     impl Disk {
@@ -307,6 +319,7 @@ mod tests {
                     appended_bytes: bytes,
                     bypassed_bytes: if is_direct { bytes } else { 0 },
                     background_bytes: if is_direct { 0 } else { bytes },
+                    held_appends: self.held_appends,
                     durable_writes: bytes.div_ceil(write_bytes),
                     durable_bytes: bytes,
                     busy_seconds: 0.1 * self.unloaded_share * slowdown,
@@ -340,6 +353,13 @@ mod tests {
     fn rare_slow_writes_begin_no_trial() {
         let mut disk = Disk { unloaded_share: 0.05, ..Disk::new() };
         assert_eq!(disk.run(30, 1 << 20, (50, 10.0), (50, 10.0)), 0.0);
+    }
+
+    #[test]
+    fn appends_that_wait_for_drains_begin_a_trial() {
+        let mut disk = Disk { held_appends: 1, ..Disk::new() };
+        disk.control.trip = Some(Duration::from_micros(100));
+        assert!(disk.run(5, 1 << 20, (50, 1.0), (80, 1.0)) >= 4.0 && disk.control.admits_small_backlogs());
     }
 
     #[test]

@@ -94,6 +94,11 @@ impl Bypass {
         (self.backlog + self.queued_bytes()) as u64
     }
 
+    /// Returns the average size of the recent direct writes, or 0 before the first.
+    pub(in crate::log::partition) fn average_write(&self) -> usize {
+        self.average_write
+    }
+
     /// Records a direct write of `bytes`.
     pub(in crate::log::partition) fn on_written(&mut self, bytes: usize) {
         self.average_write = if self.average_write == 0 { bytes } else { (3 * self.average_write + bytes) / 4 };

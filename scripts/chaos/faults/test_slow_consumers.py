@@ -62,7 +62,8 @@ def check_prompt_consumers(c, broker, seconds):
         waits.append(time.monotonic() - began)
     print(f"the longest of {len(waits)} waits of a prompt consumer: {max(waits):.3f} s")
     c.check_time(max(waits) <= 1, "a prompt consumer gets its record within a second")
-    return subprocess.run([c.binary, "explain", "-b", f"127.0.0.1:{broker.port}"], capture_output=True, text=True).stdout
+    command = [c.binary, "explain", "-b", f"127.0.0.1:{broker.port}"]
+    return subprocess.run(command, capture_output=True, text=True).stdout
 
 
 @fault_case

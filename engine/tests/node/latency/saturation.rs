@@ -146,9 +146,11 @@ fn logs_that_are_too_small_for_a_drain_give_up_their_memory() {
 #[ignore = "long"]
 fn small_batches_bypass_the_journal_only_where_the_disk_has_the_iops() {
     for (profile, partitions, min_share) in
-        [(QUICK_DISK, 100, 0.65), (QUICK_DISK, 1_000, 0.65), (DiskProfile::CLOUD, 100, 0.42)]
+        [(QUICK_DISK, 100, 0.65), (QUICK_DISK, 1_000, 0.65), (DiskProfile::CLOUD, 100, 0.45)]
     {
-        let machine = Machine::start(small_batches(profile, partitions));
+        // Without the bypass, large journals would still be filling their files with zeros during the measurement.
+        let shard_journal_bytes = if profile == QUICK_DISK { 512 << 20 } else { 128 << 20 };
+        let machine = Machine::start(Setup { shard_journal_bytes, ..small_batches(profile, partitions) });
         let load = machine.saturate_all(IN_FLIGHT);
         machine.sample_for(&load, ms(6_000));
         let share = machine.sample_for(&load, ms(3_000)).bytes_per_second() / BANDWIDTH;

@@ -240,8 +240,12 @@ impl BypassControl {
             }
             Phase::Trial { began, journal_rate } => {
                 let is_better = recent.append_rate() >= 1.05 * journal_rate;
-                let is_draining = 2 * recent.background_bytes >= recent.durable_bytes;
-                if is_better && recent.bypassed_bytes > 0 {
+                // Many small logs need seconds to enter the bypass, and the rate shows nothing until they have.
+                // Test: `small_batches_bypass_the_journal_only_where_the_disk_has_the_iops`.
+                let (drain_weight, min_bypassed_bytes) =
+                    if self.admits_small_backlogs { (8, recent.appended_bytes / 2) } else { (2, 0) };
+                let is_draining = drain_weight * recent.background_bytes >= recent.durable_bytes;
+                if is_better && recent.bypassed_bytes > min_bypassed_bytes {
                     self.failed_trials = 0;
                     self.failed_small_trials *= u32::from(!self.admits_small_backlogs);
                     return Phase::Bypass { until: now + PROVEN_TIME, journal_rate };

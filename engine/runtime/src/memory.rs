@@ -502,7 +502,7 @@ impl MemoryBudget {
     }
 
     /// Returns the bytes that the program, the buffer pool and long-lived state leave of this shard's memory. Each shard
-    /// gives up an equal part for the state of the whole node, which includes that of the network cores.
+    /// is charged an equal part of the whole node's state, including that of the network cores.
     fn left_by_state(&self) -> usize {
         let program = (PROCESS_OVERHEAD_BYTES / self.0.cores.get()).min(self.0.bytes / 2);
         let state = self.0.allowance.borrow().pinned_bytes() / self.0.cores.get();

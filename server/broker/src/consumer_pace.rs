@@ -1,4 +1,4 @@
-//! What a connection's earlier fetches say about its next one: how fast the client takes records, whether it has a
+//! The history of a connection's fetches: the rate at which the client receives records, whether it has a
 //! backlog, and how long it has waited for memory. [`crate::record_memory`] sizes and orders the reads by that.
 //!
 //! The time of a socket write says little, because the socket's buffer takes the first response of the slowest client

@@ -56,7 +56,7 @@ fn broker_with_backlog(batch_bytes: usize) -> TestBroker {
     broker
 }
 
-/// What the slow consumers have received together.
+/// The totals of all slow consumers.
 #[derive(Default)]
 struct Progress {
     bytes: Cell<u64>,

@@ -298,7 +298,9 @@ impl Machine {
         let records = batch(0, self.setup.batch_bytes);
         let partitions = Rc::new(RefCell::new(self.live_partitions().into_iter().cycle()));
         for number in 0..in_flight {
-            let (handle, records, partitions) = (Rc::downgrade(&load), records.clone(), partitions.clone());
+            let handle = Rc::downgrade(&load);
+            let records = records.clone();
+            let partitions = partitions.clone();
             self.broker.core.io().spawn(Class::Foreground, async move {
                 loop {
                     let (core, id) = partitions.borrow_mut().next().expect("there are partitions");
@@ -380,7 +382,9 @@ impl Machine {
     pub(super) fn sample_with_pause(&self, load: &Load, time: Duration) -> (Sample, Duration) {
         let world = &self.broker.world;
         let end = world.now() + time;
-        let (mut count, mut counted_at, mut pause) = (0, world.now(), Duration::ZERO);
+        let mut count = 0;
+        let mut counted_at = world.now();
+        let mut pause = Duration::ZERO;
         let sample = self.sample_until(load, || {
             pause = pause.max(world.now().since(counted_at));
             if std::mem::replace(&mut count, load.count()) != count {

@@ -49,7 +49,8 @@ fn no_kind_of_reader_starves_the_producers() {
     let many = |machine: &Machine| (0..100).for_each(|_| drop(machine.read_backlog()));
     let tiny = |machine: &Machine| (0..100).for_each(|_| machine.read_randomly());
     let hung = |machine: &Machine| {
-        let (world, node) = (&machine.broker.world, machine.broker.node);
+        let world = &machine.broker.world;
+        let node = machine.broker.node;
         let is_backlog = |path: &str| path.ends_with(".log") && !path.contains("live-") && !path.contains('@');
         let (path, _) = world.files(node).into_iter().find(|(path, _)| is_backlog(&path.to_string_lossy())).unwrap();
         world.hang_file(node, &path, ms(60_000));
@@ -107,7 +108,8 @@ fn relaxed_producers_keep_the_queue_of_a_saturated_disk_short() {
         let load = machine.saturate_all(IN_FLIGHT);
         machine.sample_for(&load, ms(7_000));
         let sample = machine.sample_for(&load, ms(2_000));
-        let (share, p99) = (sample.bytes_per_second() / BANDWIDTH, sample.percentile(99));
+        let share = sample.bytes_per_second() / BANDWIDTH;
+        let p99 = sample.percentile(99);
         let [flushed, quiet] = neighbors.each_ref().map(|load| machine.sample_for(load, ms(1_500)).percentile(50));
         println!("{partitions} partitions: share {share:.2}, p99 {p99:?}, flushed {flushed:?}, quiet {quiet:?}");
         assert!(share >= min_share && p99 <= ms(120) && flushed <= ms(60) && quiet <= ms(1));
@@ -126,7 +128,8 @@ fn a_stalled_relaxed_log_leaves_the_budget_to_the_others() {
     let neighbor = machine.offer_to_neighbor("relaxed");
     let _load = machine.saturate(40);
     assert!(machine.sample_for(&neighbor, ms(700)).percentile(50) > ms(1), "a large batch waits for the budget");
-    let (world, node) = (&machine.broker.world, machine.broker.node);
+    let world = &machine.broker.world;
+    let node = machine.broker.node;
     world.hang_file(node, "/data/live-0/00000000000000000000.log".as_ref(), ms(5_000));
     world.run_for(ms(400));
     assert!(machine.sample_for(&neighbor, ms(700)).percentile(50) < ms(1));

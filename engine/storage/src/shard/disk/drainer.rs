@@ -6,8 +6,8 @@
 //! Their segments are flushed in small groups, because the filesystem combines concurrent flushes.
 //!
 //! A drain becomes urgent as the journal moves on while it waits, and as memory or journal files run short. If the drains
-//! still fall behind, the appends follow them. Otherwise the appends would later stop until a checkpoint has released a
-//! journal file. Test: `checkpoints_of_many_partitions_do_not_stop_the_producers`.
+//! still fall behind, appends slow down to their pace. Otherwise appends would later stop until a checkpoint has freed
+//! a journal file. Test: `checkpoints_of_many_partitions_do_not_stop_the_producers`.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeSet, VecDeque};
@@ -212,7 +212,8 @@ impl Drainer {
     }
 
     async fn run_drain(self: Rc<Self>, log: SharedLog, due_at: u64) {
-        let (bytes, drained_end) = (log.borrow().undrained_bytes(), log.borrow().drained_end_offset());
+        let bytes = log.borrow().undrained_bytes();
+        let drained_end = log.borrow().drained_end_offset();
         let is_wanted = self.may_write() && !log.borrow().is_broken() && !log.borrow().bypass.is_active();
         let began = self.context.io.now();
         let urgency = || self.urgency(due_at) + self.context.io.now().since(began).div_duration_f64(MAX_PACED_TIME);

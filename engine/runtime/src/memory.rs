@@ -495,6 +495,15 @@ impl MemoryBudget {
         self.left_by_state().saturating_sub(transient + freed)
     }
 
+    /// Wakes the caches if the other classes have grown into their memory. An unused cache would not notice that.
+    fn wake_excess_caches(&self) {
+        let cached = self.used(Class::TailCache) + self.used(Class::DiskReads);
+        let is_excess = |limit: usize| cached > limit + self.share_bytes();
+        if is_excess(self.left_by_classes()) && is_excess(self.bytes_for_tails() + self.limit(Class::DiskReads)) {
+            self.0.allowance.borrow().wake_caches();
+        }
+    }
+
     /// Returns the bytes that this shard's tails keep when it lends the rest to other shards.
     pub fn min_tail_bytes(&self) -> usize {
         let left = self.left_by_classes().saturating_sub(self.min_disk_read_bytes());

@@ -74,7 +74,7 @@ struct State {
     used: usize,
     /// The last number given to a claim or a cache.
     last_id: u64,
-    /// The number of grants so far. Each step by which long-lived state changes counts as one.
+    /// The number of grants so far. Each call of [`Allowance::wake_caches`] counts as one.
     grants: u64,
     holders: BTreeMap<u64, Holder>,
     waiters: BTreeMap<QueuePosition, Waiter>,
@@ -331,8 +331,13 @@ impl Allowance {
         let pinned = self.0.pinned.fetch_add(change, Ordering::Relaxed).wrapping_add(change);
         if pinned.abs_diff(self.0.announced_pinned.load(Ordering::Relaxed)) >= PINNED_STEP_BYTES {
             self.0.announced_pinned.store(pinned, Ordering::Relaxed);
-            self.update(State::wake_caches);
+            self.wake_caches();
         }
+    }
+
+    /// Makes every cache compare its size with its limit.
+    pub(super) fn wake_caches(&self) {
+        self.update(State::wake_caches);
     }
 
     /// Returns the bytes of long-lived state on all cores.

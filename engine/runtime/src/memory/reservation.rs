@@ -8,6 +8,9 @@ use wire::costs::Gauge;
 use super::queue::{MemoryRequest, Place, WaiterKey};
 use super::{Class, ClassBudget, MemoryBudget};
 
+/// A reservation that grows by this many bytes at once checks whether the caches must shrink for it.
+const MIN_CHECKED_GROWTH_BYTES: usize = 512 << 10;
+
 /// A guard for a task's entry in the queue of tasks waiting for memory. Dropping the guard removes the entry, so the
 /// wait can be cancelled.
 struct WaitGuard<'a> {
@@ -202,6 +205,9 @@ impl Reservation {
             }
         } else if !self.class.is_cache() {
             self.budget.0.transient_bytes.update(|sum| sum - self.bytes + bytes);
+            if bytes >= self.bytes + MIN_CHECKED_GROWTH_BYTES {
+                self.budget.wake_excess_caches();
+            }
         }
         let freed = bytes < self.bytes;
         self.bytes = bytes;

@@ -81,6 +81,19 @@ fn caches_get_only_what_the_other_classes_leave() {
 }
 
 #[test]
+fn responses_that_grow_into_the_caches_wake_them() {
+    let budget = MemoryBudget::new(128 << 20);
+    let watch = budget.allowance().watch();
+    let _cached = budget.try_reserve(Class::TailCache, budget.bytes_for_tails());
+    let is_woken_by = |bytes| {
+        let seen = watch.latest_grant();
+        drop(budget.try_reserve(Class::Responses, bytes));
+        watch.latest_grant() > seen
+    };
+    assert_eq!([1 << 20, 24 << 20].map(is_woken_by), [false, true]);
+}
+
+#[test]
 fn idle_bytes_counts_unused_shares() {
     let budget = budget();
     let others = Class::ALL.len() - 6;

@@ -124,7 +124,7 @@ impl Tails {
                 set_pool_limit(if budget.is_filled_by_state() { 0 } else { pool_bytes });
                 watch.grant_after(grant).await;
                 confirmed_at = io.now();
-                // Long-lived state may have grown.
+                // Other classes may have grown.
                 trim_disk_reads();
                 self.evict_all().await;
                 continue;

@@ -19,8 +19,8 @@ from wire import FETCH, NONE, PRODUCE, batch, fetch, produce, record
 pytestmark = pytest.mark.nightly
 
 PARTITIONS = 8
-# The code that counts as resident, as in server/tests/process/oversized.rs. The kernel maps more, and can reclaim it.
-CODE_MIB = 20
+# The code's share of the budget; see server/src/resident_code.rs. A test build maps more, which the kernel can reclaim.
+CODE_MIB = 32
 
 
 def fill_caches(c, broker):

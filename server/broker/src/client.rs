@@ -197,12 +197,13 @@ impl Client {
     }
 
     /// Awaits `wait`, or cancels it and returns `None` once the client starts closing the connection.
-    pub async fn unless_closing<T>(&self, wait: impl Future<Output = T>) -> Option<T> {
+    // An `async fn` would hold one more copy of `wait`, in each waiting fetch.
+    pub fn unless_closing<T>(&self, wait: impl Future<Output = T>) -> impl Future<Output = Option<T>> {
         let closing = async {
             self.closing().await;
             None
         };
-        future::or(closing, async { Some(wait.await) }).await
+        future::or(closing, async { Some(wait.await) })
     }
 
     /// Waits until the client will send no more requests.

@@ -312,7 +312,8 @@ impl Connection {
                 let response = Box::pin(authenticator.handle_raw_token(&self.broker, &self.client, &frame)).await;
                 self.push(PendingResponse::Ready(Some(response)), frame.len());
             } else if let Some(context) = self.try_start(reader.take_frame(), authenticator.as_deref_mut())? {
-                self.start(context, authenticator.as_deref_mut()).await?;
+                // The box halves the task of an idle connection.
+                Box::pin(self.start(context, authenticator.as_deref_mut())).await?;
             }
         }
     }

@@ -43,6 +43,8 @@ pub struct ConsumerPace {
     took: Cell<Duration>,
     is_caught_up: Cell<bool>,
     next_limited_read: Cell<Instant>,
+    /// Until this time, a limited read is kept only if it leaves no backlog.
+    rest_until: Cell<Instant>,
     wait: Cell<Option<MemoryWait>>,
 }
 
@@ -60,7 +62,8 @@ impl ConsumerPace {
         let must_rest = !self.is_caught_up() && self.prompt_bytes() < limits::SMALL_RESPONSE;
         // The factor varies, or the consumers that began together would all pause together, and leave their link idle.
         let factor = if must_rest { 1 + took.as_micros() as u64 % MAX_REST_FACTOR } else { 0 };
-        self.next_limited_read.set(now + (took * factor as u32).min(MAX_PAUSE));
+        self.rest_until.set(now + (took * factor as u32).min(MAX_PAUSE));
+        self.next_limited_read.set(now);
     }
 
     /// Records a response with `bytes` of records, which must not be 0.
@@ -75,12 +78,19 @@ impl ConsumerPace {
     pub fn on_end_of_log(&self) {
         self.is_caught_up.set(true);
         self.next_limited_read.take();
+        self.rest_until.take();
         self.wait.set(None);
     }
 
     /// Records that a limited read was wasted.
     pub fn on_failed_read(&self, now: Instant) {
-        self.next_limited_read.set(now + self.waited(now).clamp(MIN_FAILED_READ_PAUSE, MAX_PAUSE));
+        let pause = self.waited(now).clamp(MIN_FAILED_READ_PAUSE, MAX_PAUSE);
+        self.next_limited_read.set(if self.is_resting(now) { self.rest_until.get() } else { now + pause });
+    }
+
+    /// Returns true during the pause of a slow consumer with a backlog; see [`MAX_REST_FACTOR`].
+    pub fn is_resting(&self, now: Instant) -> bool {
+        now < self.rest_until.get()
     }
 
     /// Returns the bytes that the client can be expected to take within `time`.

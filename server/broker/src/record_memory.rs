@@ -26,7 +26,7 @@ use crate::consumer_pace::ConsumerPace;
 use crate::limits;
 use crate::request::Response;
 
-/// Only a limited read is reduced below this size.
+/// Only a limited read reserves less than this size.
 const MIN_READ_BYTES: usize = limits::FETCH_BATCH_BYTES;
 
 /// One read for a fetch may reserve `1 / FAIR_SHARE_DIVISOR` of the memory that is free in its class. The rest is left
@@ -35,6 +35,10 @@ const FAIR_SHARE_DIVISOR: usize = 4;
 
 /// Beside other slow consumers, a response is sized to take this long, which is well below the clients' timeouts.
 const SLOW_RESPONSE_TIME: Duration = Duration::from_secs(10);
+
+/// While slow consumers hold more than this many bytes of a core, [`SLOW_RESPONSE_TIME`] may shorten a response below
+/// [`MIN_READ_BYTES`]. With ample memory, so many responses could otherwise share one link that all of them time out.
+const CROWDED_SLOW_BYTES: usize = 4 << 20;
 
 /// How often a fetch that waits for one class tries the others.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -109,6 +113,13 @@ impl<'a> RecordMemory<'a> {
 
     /// Reserves memory for a read that includes its first batch, and returns the size of that read.
     fn try_reserve_batches(&mut self, wanted: usize) -> Option<usize> {
+        let is_crowded = self.budget.used(Class::ResponsesSlow) > CROWDED_SLOW_BYTES;
+        let timely = self.pace.bytes_within(SLOW_RESPONSE_TIME).max(limits::MAX_SLOW_WRITE_BYTES);
+        let reserved = self.try_take_batches(wanted)?;
+        Some(if is_crowded && timely < MIN_READ_BYTES { reserved.min(timely) } else { reserved })
+    }
+
+    fn try_take_batches(&mut self, wanted: usize) -> Option<usize> {
         self.is_limited = false;
         self.shortfall = 0;
         let prepaid = std::mem::take(&mut self.prepaid);
@@ -199,7 +210,8 @@ impl<'a> RecordMemory<'a> {
         }
         // A client with a backlog may never read this response, so a part of the class is kept from such clients.
         let has_spare_memory = self.budget.available(Class::Responses) >= self.budget.limit(Class::Responses) / 4;
-        let may_keep = bytes > 0 && self.held.class() == Class::Responses && has_spare_memory;
+        let may_keep =
+            bytes > 0 && self.held.class() == Class::Responses && has_spare_memory && !self.pace.is_resting(now);
         if !may_keep {
             self.shortfall = MIN_READ_BYTES;
             self.pace.on_failed_read(now);

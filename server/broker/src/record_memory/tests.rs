@@ -49,6 +49,17 @@ fn many_readers_respect_the_limits_and_take_turns() {
 }
 
 #[test]
+fn crowd_of_new_consumers_starts_with_short_responses() {
+    let budget = MemoryBudget::new(1 << 30);
+    let first_read = |pace: &ConsumerPace| RecordMemory::new(&budget, pace).reserve_read(MIN_READ_BYTES, 1, START);
+    assert_eq!(first_read(&ConsumerPace::default()), BATCH);
+    let _crowd = budget.try_reserve(Class::ResponsesSlow, 2 * CROWDED_SLOW_BYTES);
+    assert_eq!(first_read(&ConsumerPace::default()), ReadLimit { max_bytes: 128 << 10, ..BATCH });
+    assert_eq!(first_read(&pace(100_000, Duration::from_secs(4))), ReadLimit { max_bytes: 250_000, ..BATCH });
+    assert_eq!(first_read(&prompt()), BATCH);
+}
+
+#[test]
 fn oversized_batch_is_dropped_until_memory_is_free() {
     let budget = MemoryBudget::new(MIN_MEMORY_PER_CORE);
     let others = fill(&budget, Class::Responses, MIN_READ_BYTES);
@@ -141,4 +152,19 @@ fn a_pipelined_fetch_does_not_count_as_prompt() {
     pace.on_records(START, MIN_READ_BYTES, true);
     pace.on_fetch(START, true);
     assert!(pace.is_unknown());
+}
+
+#[test]
+fn resting_consumer_gets_the_end_of_its_log() {
+    let budget = MemoryBudget::new(MIN_MEMORY_PER_CORE);
+    let _stalled = fill(&budget, Class::ResponsesSlow, 0);
+    let took = Duration::from_micros(1_000_020);
+    let now = START + took;
+    for has_backlog in [false, true] {
+        let pace = pace(60_000, took);
+        let mut reader = RecordMemory::new(&budget, &pace);
+        assert_eq!(reader.reserve_read(MIN_READ_BYTES, 1, now).max_bytes, limits::SMALL_RESPONSE);
+        assert_eq!(reader.review_read(40_000, || has_backlog, now), !has_backlog);
+        assert_eq!(pace.next_limited_read() > now + 20 * took, has_backlog);
+    }
 }

@@ -37,7 +37,7 @@ struct MemoryWait {
 pub struct ConsumerPace {
     /// The time and the record bytes of the response that the client has yet to follow with a fetch.
     sent: Cell<Option<(Instant, usize)>>,
-    /// The record bytes of the last response that the client has taken; 0 before the first.
+    /// The record bytes of the last response that has shown the client's rate; 0 before the first.
     taken_bytes: Cell<usize>,
     /// The time that the client needed for that response.
     took: Cell<Duration>,
@@ -57,8 +57,12 @@ impl ConsumerPace {
             return;
         }
         let took = now.since(sent_at).max(MIN_DELIVERY_TIME);
-        self.took.set(took);
-        self.taken_bytes.set(bytes);
+        // A small response cannot show a high rate, so it does not refute one.
+        let stays_prompt = self.is_prompt() && bytes < limits::FETCH_BATCH_BYTES && took <= limits::PROMPT_TIME;
+        if !stays_prompt {
+            self.took.set(took);
+            self.taken_bytes.set(bytes);
+        }
         let must_rest = !self.is_caught_up() && self.prompt_bytes() < limits::SMALL_RESPONSE;
         // The factor varies, or the consumers that began together would all pause together, and leave their link idle.
         let factor = if must_rest { 1 + took.as_micros() as u64 % MAX_REST_FACTOR } else { 0 };

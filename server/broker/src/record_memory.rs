@@ -101,10 +101,7 @@ impl<'a> RecordMemory<'a> {
             return Some(max_bytes);
         }
         let min = wanted.min(MIN_READ_BYTES);
-        if self.may_read_limited(now)
-            && self.fits_in_half(Class::Responses, min)
-            && self.try_take(Class::Responses, min)
-        {
+        if self.may_read_limited(now) && self.leaves_spare_memory(min) && self.try_take(Class::Responses, min) {
             return Some(self.limited(min.min(self.pace.prompt_bytes().max(limits::SMALL_RESPONSE))).max_bytes);
         }
         self.shortfall = min;
@@ -173,6 +170,12 @@ impl<'a> RecordMemory<'a> {
         self.budget.used(class) + bytes <= self.budget.limit(class) / 2
     }
 
+    /// Returns true if `bytes` more leave the part of `Responses` that is kept from limited reads. A client with a backlog
+    /// may never read its response.
+    fn leaves_spare_memory(&self, bytes: usize) -> bool {
+        self.budget.available(Class::Responses) >= bytes + self.budget.limit(Class::Responses) / 4
+    }
+
     /// A prompt consumer with a backlog waits its turn instead, because small reads would only add work.
     fn may_read_limited(&self, now: Instant) -> bool {
         now >= self.pace.next_limited_read() && (self.pace.is_caught_up() || !self.pace.is_prompt())
@@ -208,8 +211,7 @@ impl<'a> RecordMemory<'a> {
         if !self.is_limited {
             return true;
         }
-        // A client with a backlog may never read this response, so a part of the class is kept from such clients.
-        let has_spare_memory = self.budget.available(Class::Responses) >= self.budget.limit(Class::Responses) / 4;
+        let has_spare_memory = self.leaves_spare_memory(0);
         let may_keep =
             bytes > 0 && self.held.class() == Class::Responses && has_spare_memory && !self.pace.is_resting(now);
         if !may_keep {
@@ -253,7 +255,13 @@ impl<'a> RecordMemory<'a> {
             }
         }
         self.held.shrink_to(0);
-        self.shortfall = parts.iter().copied().find(|bytes| *bytes > 0).unwrap_or(0);
+        self.shortfall = 0;
+        let Some(first) = parts.iter().position(|bytes| *bytes > 0) else { return 0 };
+        // A batch that is too large for the rest of `ResponsesSlow` may fit into `Responses`.
+        if self.may_add_to_responses(parts[first]) && self.try_take(Class::Responses, parts[first]) {
+            return first + 1;
+        }
+        self.shortfall = parts[first];
         0
     }
 

@@ -168,3 +168,34 @@ fn resting_consumer_gets_the_end_of_its_log() {
         assert_eq!(pace.next_limited_read() > now + 20 * took, has_backlog);
     }
 }
+
+#[test]
+fn small_response_that_is_taken_promptly_keeps_a_consumer_prompt() {
+    for (took, is_prompt) in [(limits::PROMPT_TIME, true), (2 * limits::PROMPT_TIME, false)] {
+        let pace = prompt();
+        pace.on_records(START, 100, true);
+        pace.on_fetch(START + took, false);
+        assert_eq!(pace.is_prompt(), is_prompt);
+    }
+}
+
+#[test]
+fn new_share_consumer_does_not_wait_for_stalled_new_connections() {
+    let budget = MemoryBudget::new(128 << 20);
+    let half = budget.limit(Class::Responses) / 2;
+    let _stalled = [fill(&budget, Class::ResponsesSlow, 0), fill(&budget, Class::Responses, half)];
+    let pace = ConsumerPace::default();
+    let acquired = RecordMemory::new(&budget, &pace).reserve_acquisition(MIN_READ_BYTES, START);
+    assert_eq!(acquired, Some(limits::SMALL_RESPONSE));
+}
+
+#[test]
+fn large_batch_of_a_new_consumer_moves_to_the_class_that_has_space() {
+    let budget = MemoryBudget::new(128 << 20);
+    let _stalled = fill(&budget, Class::ResponsesSlow, 2 * MIN_READ_BYTES);
+    let pace = ConsumerPace::default();
+    let mut reader = RecordMemory::new(&budget, &pace);
+    assert!(reader.reserve_read(MIN_READ_BYTES, 1, START).min_one_batch && !reader.settle(5_000_000));
+    assert_eq!(reader.settle_prefix(&[0, 5_000_000, 100]), 2);
+    assert_eq!(budget.used(Class::Responses), 5_000_000);
+}

@@ -232,7 +232,7 @@ fn decode_common_sequences<'a>(
         if literal_bytes == LONG || offset > match_at {
             break;
         }
-        out[size..size + LITERAL_COPY_BYTES].copy_from_slice(&sequence[1..=LITERAL_COPY_BYTES]);
+        write_fixed::<LITERAL_COPY_BYTES>(out, size, *sequence[1..].first_chunk().expect("a sequence is longer"));
         let match_bytes = (token & LONG) + SHORTEST_MATCH;
         if match_bytes <= MAX_SHORT_MATCH {
             if offset < match_bytes {
@@ -263,9 +263,13 @@ fn decode_common_sequences<'a>(
 /// Copies `BYTES` bytes to position `at` from `offset` bytes before it.
 #[inline(always)]
 fn copy_fixed<const BYTES: usize>(out: &mut [u8], at: usize, offset: usize) {
-    // `copy_within` becomes a call unless the compiler inlines its check of the range.
-    let bytes: [u8; BYTES] = *out[at - offset..].first_chunk().expect("the output has space for the excess");
-    out[at..at + BYTES].copy_from_slice(&bytes);
+    write_fixed::<BYTES>(out, at, *out[at - offset..].first_chunk().expect("the output has space for the excess"));
+}
+
+/// Writes `bytes` to position `at`. The copies of slices become calls unless the compiler inlines their checks.
+#[inline(always)]
+fn write_fixed<const BYTES: usize>(out: &mut [u8], at: usize, bytes: [u8; BYTES]) {
+    *out[at..].first_chunk_mut().expect("the output has space for the excess") = bytes;
 }
 
 /// Fills `out[at..end]` with the bytes from position `from` on. If the two ranges overlap, `out[from..at]` repeats.

@@ -12,8 +12,10 @@ pub enum DiskWork {
     Urgent,
     /// The zero-filling of new journal files.
     Fill,
-    /// Reads for consumers, and for followers that no commit waits for.
+    /// Reads for consumers.
     Read,
+    /// Reads for followers that no commit waits for. They must not queue behind the reads of many consumers.
+    CatchUp,
     /// Reads for the remote tier.
     Upload,
     /// Reads and writes of compaction.
@@ -28,11 +30,12 @@ pub enum DiskWork {
 
 impl DiskWork {
     /// All classes, in the order of their numbers.
-    pub const ALL: [DiskWork; 9] = [
+    pub const ALL: [DiskWork; 10] = [
         DiskWork::Drain,
         DiskWork::Urgent,
         DiskWork::Fill,
         DiskWork::Read,
+        DiskWork::CatchUp,
         DiskWork::Upload,
         DiskWork::Compaction,
         DiskWork::Move,
@@ -42,7 +45,8 @@ impl DiskWork {
 
     /// Returns the value of the metrics' label `class`.
     pub fn name(self) -> &'static str {
-        ["drain", "urgent", "fill", "read", "upload", "compaction", "move", "scrub", "deletion"][self as usize]
+        ["drain", "urgent", "fill", "read", "catch_up", "upload", "compaction", "move", "scrub", "deletion"]
+            [self as usize]
     }
 }
 

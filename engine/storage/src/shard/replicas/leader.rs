@@ -406,7 +406,7 @@ impl LogSender {
             max_bytes,
             at_least_one: true,
             wait_policy: WaitPolicy::Urgent,
-            work: if self.is_awaited(link, id) { DiskWork::Urgent } else { DiskWork::Read },
+            work: if self.is_awaited(link, id) { DiskWork::Urgent } else { DiskWork::CatchUp },
         };
         let found = self.fetcher.read_log(&log, bounds).await;
         let is_same = self.context.leads_in(id) == epoch;

@@ -9,6 +9,7 @@
 //!   logs.
 //! - Reads may have as many bytes in flight as the writes that the window does not hold back: the durable writes and the
 //!   urgent drains. Consumers thus keep up with producers that saturate the device, and no append waits for a read.
+//!   Followers that catch up divide that share with the consumers.
 //!   Test: `a_backlog_reader_keeps_up_with_saturating_producers`.
 //! - An operation that has been in flight for [`MAX_COUNTED_TIME`] no longer counts, so one hung file stops no other.
 //!
@@ -30,6 +31,8 @@ use super::window::{self, Samples, Window};
 const MIN_COST_BYTES: usize = 64 << 10;
 const MAX_COUNTED_TIME: Duration = Duration::from_secs(1);
 const READS_PER_MAINTENANCE: u8 = 3;
+/// The classes whose reads have a common minimum share.
+const READS: [DiskWork; 2] = [DiskWork::Read, DiskWork::CatchUp];
 /// The time over which the bytes of the writes in flight are averaged.
 const SHARE_PERIOD: Duration = Duration::from_millis(500);
 
@@ -111,7 +114,7 @@ impl Scheduler {
             if is_urgent && ticket.work == DiskWork::Drain {
                 self.writes_in_flight.add(now, average_in_flight(cost, now.since(began)), SHARE_PERIOD);
             }
-            if ticket.work == DiskWork::Read {
+            if READS.contains(&ticket.work) {
                 self.owed_reads = self.owed_reads.map(|reads| reads.saturating_sub(1));
             }
             self.last_end = now;
@@ -127,7 +130,7 @@ impl Scheduler {
 
     /// Returns the bytes that `work` may have in flight even if the window is full.
     fn min_share(&self, now: Instant, work: DiskWork) -> usize {
-        if work == DiskWork::Read { self.writes_in_flight.get(now, SHARE_PERIOD) as usize } else { 0 }
+        if READS.contains(&work) { self.writes_in_flight.get(now, SHARE_PERIOD) as usize } else { 0 }
     }
 
     /// Returns the size to which the operations of `work` should be cut: a multiple of the block size.
@@ -156,9 +159,13 @@ impl Scheduler {
         }
         let first_of = |work| self.waiting.range(Ticket { work, number: 0 }..=Ticket { work, number: u64::MAX }).next();
         let in_flight = |ticket: &Ticket| self.in_flight[ticket.work as usize];
-        let is_beyond_share = |ticket: &Ticket| in_flight(ticket) > self.min_share(now, ticket.work);
+        let read_bytes: usize = READS.iter().map(|work| self.in_flight[*work as usize]).sum();
+        let is_beyond_share = |ticket: &Ticket| {
+            in_flight(ticket) > 0 && (!READS.contains(&ticket.work) || read_bytes > self.min_share(now, ticket.work))
+        };
         let rank = |ticket: &Ticket| (is_beyond_share(ticket), ticket.work != DiskWork::Drain, in_flight(ticket));
-        let is_due = |work: &DiskWork| self.owed_reads[*work as usize] == 0 || !self.has_waiting(DiskWork::Read);
+        let has_waiting_reads = || READS.into_iter().any(|work| self.has_waiting(work));
+        let is_due = |work: &DiskWork| self.owed_reads[*work as usize] == 0 || !has_waiting_reads();
         let (ticket, (cost, _)) =
             DiskWork::ALL.into_iter().filter(is_due).filter_map(first_of).min_by_key(|(ticket, _)| rank(ticket))?;
         if !is_beyond_share(ticket) || self.in_flight.iter().sum::<usize>() + cost <= self.window.bytes(now) {
@@ -221,6 +228,17 @@ mod tests {
             [11, 2],
             "the scrub gives way to the reads"
         );
+    }
+
+    #[test]
+    fn a_follower_does_not_queue_behind_consumers() {
+        let mut scheduler = Scheduler::default();
+        let reads = submit(&mut scheduler, DiskWork::Read, MIB, 100);
+        let follower = submit(&mut scheduler, DiskWork::CatchUp, MIB, 100);
+        assert_eq!(started(&mut scheduler, &follower), 1);
+        reads[..8].iter().for_each(|ticket| scheduler.finish(NOW, *ticket));
+        scheduler.dispatch(NOW);
+        assert_eq!([&reads[8..], &follower].map(|tickets| started(&mut scheduler, tickets)), [4, 4]);
     }
 
     #[test]

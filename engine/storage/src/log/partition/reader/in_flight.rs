@@ -19,6 +19,8 @@ pub(super) struct DiskLimits {
     pub(super) device: Device,
     /// The limits of the reads that may wait for the device's scheduler.
     background: ReadLimits,
+    /// The limits of the [`DiskWork::CatchUp`] reads.
+    catch_up: ReadLimits,
     /// The limits of the [`DiskWork::Urgent`] reads, which must not queue behind the others.
     urgent: ReadLimits,
 }
@@ -34,11 +36,16 @@ impl DiskLimits {
     /// `max_reads` is the core's number of [permits](super::OpenSegments::permit).
     pub(super) fn new(device: Device, max_reads: usize) -> Rc<DiskLimits> {
         let limits = |reads| ReadLimits { bytes: InFlight::new(MAX_READ_BYTES_IN_FLIGHT), reads: InFlight::new(reads) };
-        Rc::new(DiskLimits { device, background: limits(max_reads / 2), urgent: limits(max_reads / 4) })
+        let [background, urgent, catch_up] = [2, 4, 8].map(|divisor| limits(max_reads / divisor));
+        Rc::new(DiskLimits { device, background, catch_up, urgent })
     }
 
     pub(super) fn of(&self, work: DiskWork) -> &ReadLimits {
-        if work == DiskWork::Urgent { &self.urgent } else { &self.background }
+        match work {
+            DiskWork::Urgent => &self.urgent,
+            DiskWork::CatchUp => &self.catch_up,
+            _ => &self.background,
+        }
     }
 }
 

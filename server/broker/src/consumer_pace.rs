@@ -112,11 +112,6 @@ impl ConsumerPace {
         self.prompt_bytes() >= limits::FETCH_BATCH_BYTES
     }
 
-    /// Returns true if the client has not taken any records yet.
-    pub fn is_unknown(&self) -> bool {
-        self.took.get().is_zero()
-    }
-
     /// Returns false if the client was late with the fetch after its last records, however few they were.
     pub fn is_responsive(&self) -> bool {
         self.took.get() <= limits::PROMPT_TIME

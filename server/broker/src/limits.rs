@@ -48,6 +48,9 @@ pub const FETCH_BATCH_BYTES: usize = 1 << 20;
 /// the socket would end the consumer's turn at once, and so many responses would share a link that all time out.
 pub const SLOW_UNSENT_BYTES: u32 = 64 << 10;
 
+/// [`SLOW_UNSENT_BYTES`] applies to a new consumer, and to one that needs longer than this for [`FETCH_BATCH_BYTES`].
+pub const SLOW_BATCH_TIME: Duration = Duration::from_secs(4);
+
 /// Like [`MAX_WRITE_BYTES`], for a socket with [`SLOW_UNSENT_BYTES`]. Each of 500 consumers on a link of 20 Mbit/s takes
 /// this much within [`WRITE_TIMEOUT`].
 pub const MAX_SLOW_WRITE_BYTES: usize = 128 << 10;

@@ -5,8 +5,8 @@
 //!
 //! 1. A part of `Responses`, if the client has shown that it takes that much within [`limits::PROMPT_TIME`].
 //! 2. A part of `ResponsesSlow`. Slow, stalled and new connections take turns at this class.
-//! 3. One batch in `Responses`, for a new connection while half of that class is free, or for a consumer that was caught
-//!    up and has not been slow, while an eighth is free.
+//! 3. One batch in `Responses`, while half of that class is free. An eighth is enough for a consumer that was caught up
+//!    and has not been slow.
 //! 4. A *limited read*, in `Responses` or else in `ResponsesSmall`. It has the size of a small response, or what the
 //!    client takes promptly, and skips a larger first batch. It serves a consumer with few new records, and lets a
 //!    new one show its speed.
@@ -158,7 +158,7 @@ impl<'a> RecordMemory<'a> {
         } else if self.pace.is_caught_up() && self.pace.is_responsive() {
             self.budget.available(Class::Responses) >= bytes + self.budget.limit(Class::Responses) / 8
         } else {
-            self.pace.is_unknown() && self.fits_in_half(Class::Responses, bytes)
+            self.fits_in_half(Class::Responses, bytes)
         }
     }
 

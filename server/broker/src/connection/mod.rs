@@ -604,8 +604,8 @@ impl Connection {
     /// Limits the socket's unsent bytes while the client is a slow consumer that may have to take turns with others.
     fn adapt_unsent_limit(&self) {
         let turns = self.broker.core.memory_budget().limit(memory::Class::ResponsesSlow) / limits::FETCH_BATCH_BYTES;
-        let is_limited =
-            self.connections.count() > turns && self.client.is_consumer.get() && !self.client.pace.is_prompt();
+        let is_slow = || self.client.pace.bytes_within(limits::SLOW_BATCH_TIME) < limits::FETCH_BATCH_BYTES;
+        let is_limited = self.connections.count() > turns && self.client.is_consumer.get() && is_slow();
         if self.is_unsent_limited.replace(is_limited) != is_limited {
             self.stream.limit_unsent_bytes(is_limited.then_some(limits::SLOW_UNSENT_BYTES));
         }

@@ -98,6 +98,7 @@ fn reader_keeps_its_reservation_while_others_wait() {
 #[test]
 fn the_next_fetch_of_a_connection_keeps_its_place() {
     let budget = MemoryBudget::new(MIN_MEMORY_PER_CORE);
+    let _prompt = fill(&budget, Class::Responses, 0);
     let mut others = fill(&budget, Class::ResponsesSlow, 0);
     let mut overdraft = budget.empty_reservation(Class::ResponsesSlow);
     future::block_on(overdraft.grow_or_overdraw(1));
@@ -147,11 +148,20 @@ fn few_records_are_read_while_the_classes_for_large_responses_are_full() {
 }
 
 #[test]
+fn slow_consumers_also_get_half_of_the_class_for_prompt_ones() {
+    let budget = MemoryBudget::new(128 << 20);
+    let paces = [(); 30].map(|()| pace(MIN_READ_BYTES, Duration::from_secs(2)));
+    let mut readers = paces.each_ref().map(|pace| RecordMemory::new(&budget, pace));
+    let given: usize = readers.iter_mut().map(|reader| reader.reserve_read(MIN_READ_BYTES, 1, START).max_bytes).sum();
+    assert_eq!(given, budget.limit(Class::Responses));
+}
+
+#[test]
 fn a_pipelined_fetch_does_not_count_as_prompt() {
     let pace = ConsumerPace::default();
     pace.on_records(START, MIN_READ_BYTES, true);
     pace.on_fetch(START, true);
-    assert!(pace.is_unknown());
+    assert_eq!(pace.prompt_bytes(), 0);
 }
 
 #[test]

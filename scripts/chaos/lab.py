@@ -128,7 +128,11 @@ class Lab(Cluster):
     def holds_everywhere(self, condition: Condition, topics: Sequence[str] = ()) -> bool:
         """Whether the metadata of each partition meets `condition`."""
         self.check_running()
-        found = self.request("Metadata", 4, {"Topics": [{"Name": it} for it in topics or self.topics]})["Topics"]
+        try:
+            found = self.request("Metadata", 4, {"Topics": [{"Name": it} for it in topics or self.topics]})["Topics"]
+        except EOFError:
+            # A broker that was cut off from the controller closes the connection until its metadata is current.
+            return False
         return all(it["Partitions"] and all(map(condition, it["Partitions"])) for it in found)
 
     def wait_for(self, description: str, condition: Condition) -> None:

@@ -59,7 +59,9 @@ def saved_build(name: str) -> Path:
 def apt_get(*arguments: str) -> None:
     as_root = [] if os.geteuid() == 0 else ["sudo"]
     command = [*as_root, "env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "-qq", "-o", "DPkg::Lock::Timeout=600"]
-    run(*command, *arguments)
+    CACHE.mkdir(parents=True, exist_ok=True)
+    # `apt-get update` fails at once if a parallel check runs it too.
+    run("flock", CACHE / "apt.lock", *command, *arguments)
 
 
 def debian(*entries: str) -> None:

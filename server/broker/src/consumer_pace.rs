@@ -112,6 +112,11 @@ impl ConsumerPace {
         self.prompt_bytes() >= limits::FETCH_BATCH_BYTES
     }
 
+    /// Returns true if the client has taken records, and has not waited for memory since.
+    pub fn has_had_turn(&self) -> bool {
+        !self.took.get().is_zero() && self.wait.get().is_none()
+    }
+
     /// Returns false if the client was late with the fetch after its last records, however few they were.
     pub fn is_responsive(&self) -> bool {
         self.took.get() <= limits::PROMPT_TIME

@@ -158,7 +158,9 @@ impl<'a> RecordMemory<'a> {
         } else if self.pace.is_caught_up() && self.pace.is_responsive() {
             self.budget.available(Class::Responses) >= bytes + self.budget.limit(Class::Responses) / 8
         } else {
-            self.fits_in_half(Class::Responses, bytes)
+            // A few slow consumers would otherwise keep this memory, by taking it again as soon as they release it.
+            let must_queue = self.pace.has_had_turn() && self.budget.has_waiters(Class::ResponsesSlow);
+            !must_queue && self.fits_in_half(Class::Responses, bytes)
         }
     }
 

@@ -152,9 +152,9 @@ fn slow_consumers_fill_their_link_and_do_not_delay_prompt_ones() {
         assert_prompt_consumers_are_served(&broker, 20);
         assert!(broker.metric(|core| core.connections.starved_consumers.get() as u64) > 0);
         assert!(broker.metric(|core| core.connections.fetches_without_memory.get()) > 0);
-        // The link needs 80 seconds to give one large batch to each consumer.
-        broker.run_for(Duration::from_secs(80));
-        assert_link_is_filled(&progress, 100);
+        // The link needs 80 seconds to give one large batch to each consumer. Half of the turns follow the queue.
+        broker.run_for(Duration::from_secs(140));
+        assert_link_is_filled(&progress, 160);
         assert_eq!(progress.served.get(), CONSUMERS, "every consumer has had its turn");
     }
 }

@@ -167,7 +167,8 @@ fn a_pipelined_fetch_does_not_count_as_prompt() {
 #[test]
 fn resting_consumer_gets_the_end_of_its_log() {
     let budget = MemoryBudget::new(MIN_MEMORY_PER_CORE);
-    let _stalled = fill(&budget, Class::ResponsesSlow, 0);
+    let half = budget.limit(Class::Responses) / 2;
+    let _stalled = [fill(&budget, Class::ResponsesSlow, 0), fill(&budget, Class::Responses, half)];
     let took = Duration::from_micros(1_000_020);
     let now = START + took;
     for has_backlog in [false, true] {

@@ -25,6 +25,8 @@ pub(crate) const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 pub(crate) const SETTLE_TIME: Duration = Duration::from_secs(5);
 /// Maximum startup time on a full disk without other faults. Four shards on a hard disk need more than 2 s.
 const START_TIMEOUT: Duration = Duration::from_secs(4);
+/// The same with corrupt files. Recovery reads single blocks near an unreadable one, which is slow on a hard disk.
+const CORRUPT_START_TIMEOUT: Duration = Duration::from_secs(15);
 /// Wait for a dead process's in-flight I/O, which keeps files locked and can be delayed by up to 10 s.
 const IN_FLIGHT_IO_TIMEOUT: Duration = Duration::from_secs(11);
 /// The random stream that selects the checks made during the fault phase.
@@ -213,7 +215,9 @@ impl<W: Workload> SeedRun<W> {
         self.starts += 1;
         tracing::info!(now = ?self.cluster.world.now(), "--- broker start on a full disk");
         self.cluster.start_again(self.cluster.shards(), true);
-        let listens = self.run_until(START_TIMEOUT, |run| run.cluster.is_ready() || !run.cluster.is_running());
+        let is_intact = self.cluster.world.corruption(self.cluster.broker).is_empty();
+        let timeout = if is_intact { START_TIMEOUT } else { CORRUPT_START_TIMEOUT };
+        let listens = self.run_until(timeout, |run| run.cluster.is_ready() || !run.cluster.is_running());
         let ended = self.run_until(START_TIMEOUT, |run| !run.cluster.is_running());
         if !listens || ended {
             let failures = self.cluster.take_failures();

@@ -288,6 +288,17 @@ impl<'a> RecordReader<'a> {
         self.remaining.remove(partition);
     }
 
+    /// Reads the offsets `range` of a partition next, in place of those that remain. `range` must not be empty.
+    pub(crate) fn seek(&mut self, partition: TopicPartition, range: Range<i64>) {
+        self.remaining.insert(partition, range);
+    }
+
+    /// Returns the number of offsets that were readable at the last poll and have not been read.
+    pub(crate) fn backlog(&self) -> u64 {
+        let unread = self.remaining.iter().filter_map(|(key, range)| Some(range.start..*self.readable_ends.get(key)?));
+        unread.filter(|range| !range.is_empty()).map(|range| range.end.abs_diff(range.start)).sum()
+    }
+
     /// Skips to the end of each partition that was more than `max_lag` offsets ahead at the last poll. Returns the number
     /// of skipped offsets.
     pub(crate) fn skip_backlog(&mut self, max_lag: i64) -> u64 {

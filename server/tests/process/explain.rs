@@ -1,6 +1,7 @@
 //! Stages faults on real brokers, and compares the output of `corelog explain`, `cluster health` and `node ok-to-stop`
 //! with the texts in the folder `explain`. `UPDATE_GOLDEN=1` rewrites those texts.
 
+mod lag_causes;
 pub(crate) mod members;
 
 use std::fs;

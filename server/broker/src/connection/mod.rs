@@ -418,7 +418,7 @@ impl Connection {
             let (now, before) = (self.broker.io().now(), self.muted_until.get());
             self.muted_until.set(before.max(now + time));
             let added = self.muted_until.get().since(before.max(now));
-            self.client.stats.count_throttled(added);
+            self.client.stats.count_throttled(added, self.muted_until.get());
             self.broker.io().stats().connections.throttled_ns.add(added.as_nanos() as u64);
         }
     }

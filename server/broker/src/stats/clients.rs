@@ -25,7 +25,9 @@ pub struct ClientStats {
     requests: Cell<u64>,
     request_bytes: Cell<u64>,
     response_bytes: Cell<u64>,
+    /// The sum of all throttle periods, including the rest of the last one.
     throttled: Cell<Duration>,
+    throttled_until: Cell<Instant>,
     rate: Cell<RecentRate>,
 }
 
@@ -40,6 +42,7 @@ impl ClientStats {
             request_bytes: Cell::new(0),
             response_bytes: Cell::new(0),
             throttled: Cell::default(),
+            throttled_until: Cell::new(now),
             rate: Cell::new(RecentRate::new(now)),
         }
     }
@@ -56,8 +59,10 @@ impl ClientStats {
         self.response_bytes.update(|total| total + bytes as u64);
     }
 
-    /// Counts a period in which a quota stops the connection from being read.
-    pub fn count_throttled(&self, time: Duration) {
+    /// Counts a period that ends at `until`, in which a quota stops the connection from being read. A report has only
+    /// the part that has passed, so that any two reports within a long period show it.
+    pub fn count_throttled(&self, time: Duration, until: Instant) {
+        self.throttled_until.set(until);
         self.throttled.update(|total| total + time);
     }
 
@@ -87,7 +92,7 @@ impl ClientStats {
             requests: self.requests.get(),
             request_bytes: self.request_bytes.get(),
             response_bytes: self.response_bytes.get(),
-            throttled_ms: self.throttled.get().as_millis() as u64,
+            throttled_ms: self.throttled.get().saturating_sub(self.throttled_until.get().since(now)).as_millis() as u64,
             ..ClientReport::default()
         }
     }

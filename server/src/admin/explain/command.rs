@@ -50,6 +50,7 @@ pub(crate) enum Command {
     ElectPreferred(Option<TopicPartition>),
     ElectUnclean(TopicPartition),
     ListTopics,
+    ListQuotas,
     SetReplicas(String, usize),
     SetPartitions(String, usize),
     SetMinIsr(String, usize),
@@ -139,6 +140,7 @@ impl Command {
             Command::ElectPreferred(Some(id)) => parts!("cluster elect", id),
             Command::ElectUnclean(id) => parts!("cluster elect", id; "--unclean" = ""),
             Command::ListTopics => parts!("topic list"),
+            Command::ListQuotas => parts!("quota list"),
             Command::SetReplicas(topic, replicas) => parts!("topic alter", topic; "--replicas" = replicas),
             Command::SetPartitions(topic, partitions) => parts!("topic alter", topic; "--partitions" = partitions),
             Command::SetMinIsr(topic, min) => {

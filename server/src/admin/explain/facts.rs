@@ -46,6 +46,10 @@ pub(in crate::admin) struct Facts {
     /// Positions of groups that only transaction markers and aborted records separate from the last stable offset.
     /// Many clients never commit past those.
     pub stable_positions: BTreeSet<(TopicPartition, i64)>,
+    /// The consumers that a quota has stopped for a part of [`Facts::observed`], by client id and IP address.
+    pub throttled: BTreeMap<(String, String), Throttle>,
+    /// True if the caller may not see whether quotas stop consumers.
+    pub are_throttles_hidden: bool,
     /// The running operations.
     pub operations: Vec<OperationStatus>,
     pub balance: Option<BalanceReport>,
@@ -207,6 +211,15 @@ pub(in crate::admin) struct GroupFacts {
     pub current: Result<GroupDescription, String>,
     /// The group [`Facts::observed`] ago.
     pub earlier: Option<GroupDescription>,
+}
+
+/// The effect of a quota on a consumer.
+#[derive(Debug, Clone)]
+pub(in crate::admin) struct Throttle {
+    /// The share of the time for which a broker has not read the consumer's requests, from 0 to 1.
+    pub share: f64,
+    /// Each limit that applies to the consumer's fetches, as a phrase. Empty if the caller may not see the quotas.
+    pub limits: Vec<String>,
 }
 
 #[derive(Debug)]

@@ -23,7 +23,7 @@ use super::facts::{
 };
 use super::finding::Explanation;
 use super::words::{join, nodes};
-use super::{diagnosis, groups, partitions, stopping};
+use super::{diagnosis, groups, partitions, stopping, throttles};
 use crate::admin::client::{AdminClient, Target};
 use crate::admin::clock::{now, sleep, wall_clock_ms};
 use crate::admin::configs::{ConfigResource, Configs};
@@ -677,9 +677,12 @@ impl<'c> Survey<'c> {
         let (facts, started) = (&self.facts, now());
         let suspects =
             facts.groups.iter().filter(|it| it.current.as_ref().is_ok_and(|it| groups::needs_observation(facts, it)));
-        let names: Vec<String> = suspects.map(|it| it.name.clone()).collect();
+        let suspects = Vec::from_iter(suspects);
+        let names: Vec<String> = suspects.iter().map(|it| it.name.clone()).collect();
         let is_copying = |it: &PartitionFacts| it.leader.is_some() && it.logs.keys().any(|id| !it.isr.contains(id));
         let has_copies = facts.partitions.values().any(is_copying);
+        let has_members = |it: &GroupFacts| it.current.as_ref().is_ok_and(|it| !it.members.is_empty());
+        let connections = suspects.into_iter().any(has_members).then(|| throttles::read_connections(self.admin));
         if !names.is_empty() || has_copies {
             sleep(if names.is_empty() {
                 facts.thresholds.commit_interval.min(REPLICA_OBSERVATION)
@@ -699,6 +702,11 @@ impl<'c> Survey<'c> {
                 list.groups
             }),
         };
+        match connections.map(|earlier| throttles::since(self.admin, &earlier?)) {
+            Some(Err(error)) if error.kind == ErrorKind::Denied => self.facts.are_throttles_hidden = true,
+            Some(found) => self.facts.throttled = self.note("The effect of quotas", found).unwrap_or_default(),
+            None => {}
+        }
         let mut later: BTreeMap<_, _> = self
             .note("The progress of the groups", later)
             .into_iter()

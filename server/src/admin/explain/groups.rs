@@ -3,7 +3,8 @@
 //! The committed offsets of a healthy group are always somewhat behind. A partition therefore counts as *behind* only
 //! if its oldest unconsumed record is older than [`Facts::long_delay`]. Two descriptions of the group, one commit
 //! interval apart, show which members make progress. A member makes progress if it commits in any of its partitions,
-//! because a client may work through one partition at a time.
+//! because a client may work through one partition at a time. If the member keeps up with all the partitions in which
+//! it commits, then a partition that is behind and does not advance is not waiting for its turn, but is stuck.
 //!
 //! A consumer that commits rarely looks like a stuck one for a while. A member without progress therefore gives only a
 //! notice, until it has had unconsumed records and no commit for [`super::facts::Thresholds::stuck_after`].
@@ -15,7 +16,7 @@ use std::time::Duration;
 use units::{count, duration, number};
 
 use super::command::Command;
-use super::facts::{Facts, GroupFacts};
+use super::facts::{Facts, GroupFacts, Throttle};
 use super::finding::{Cause, Finding, Severity};
 use super::partitions;
 use super::words::{about, agree, count_is, join, millis};
@@ -149,14 +150,16 @@ impl Group<'_> {
             return findings;
         }
         waiting.retain(|it| self.is_behind(it));
+        findings.extend(self.throttled(&mut waiting));
         let has_owners =
             self.current.kind != GroupKind::Share && self.current.partitions.iter().any(|it| it.member.is_some());
         let advancing = self.current.partitions.iter().filter(|it| self.has_committed(it) != Some(false));
         let advancing = BTreeSet::from_iter(advancing.filter_map(|it| it.member.as_deref()));
-        let (stalled, moving): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|it| match it.member.as_deref() {
+        let (stalled, mut moving): (Vec<_>, Vec<_>) = waiting.into_iter().partition(|it| match it.member.as_deref() {
             Some(member) => has_owners && !advancing.contains(member),
             None => has_owners && self.has_committed(it) == Some(false),
         });
+        findings.extend(self.stuck_partitions(&mut moving));
         let mut by_member = BTreeMap::<_, Vec<_>>::new();
         stalled.into_iter().for_each(|it| by_member.entry(it.member.as_deref()).or_default().push(it));
         let mut silent = Vec::new();
@@ -172,8 +175,71 @@ impl Group<'_> {
             }
         }
         findings.extend(self.silent_members(&silent));
-        findings.extend(self.lag(&moving).into_iter().chain(self.idle_members().filter(|_| has_owners)));
+        findings.extend(self.lag(&moving, !findings.is_empty()));
+        findings.extend(self.idle_members().filter(|_| has_owners));
         findings
+    }
+
+    /// Removes the partitions of throttled members from `behind`, and returns the finding about them.
+    fn throttled(&self, behind: &mut Vec<&GroupPartition>) -> Option<Finding> {
+        let throttle_of =
+            |member: &GroupMember| self.facts.throttled.get(&(member.client_id.clone(), member.host.clone()));
+        let members = self.current.members.iter().filter_map(|it| Some((&*it.id, (it, throttle_of(it)?))));
+        let members = BTreeMap::from_iter(members);
+        let member_of = |partition: &GroupPartition| members.get(partition.member.as_deref()?).copied();
+        let partitions = Vec::from_iter(behind.extract_if(.., |it| member_of(it).is_some()));
+        let affected = BTreeMap::from_iter(partitions.iter().map(|it| (it.member.as_deref(), member_of(it))));
+        let (member, Throttle { share, limits }) =
+            affected.values().copied().flatten().max_by(|(_, one), (_, other)| one.share.total_cmp(&other.share))?;
+        let name = self.name;
+        let summary = format!("Group {name} is behind, and a quota throttles {}.", count(affected.len(), "member"));
+        let percent = (share * 100.0).round();
+        let stopped = format!("A broker held back the requests of {} for {percent} % of the time.", label(member));
+        let finding = Finding::new(Cause::GroupThrottled, summary)
+            .detail(stopped)
+            .details((!limits.is_empty()).then(|| format!("Each broker enforces {}.", join(limits))))
+            .detail(format!("The lag is {}.", self.backlog(&partitions)))
+            .details(retention_risk(&partitions));
+        Some(finding.step("raise the quota; more consumers under the same quota only share it", Command::ListQuotas))
+    }
+
+    /// Removes the partitions from `behind` that do not advance although their member keeps up with its other
+    /// partitions, and returns the finding about them. Consumers that are no members count as one.
+    fn stuck_partitions(&self, behind: &mut Vec<&GroupPartition>) -> Option<Finding> {
+        let was_behind =
+            |it: &GroupPartition| self.earlier_partitions.get(&id_of(it)).is_some_and(|it| is_old(self.facts, it));
+        let mut keeps_up = BTreeMap::new();
+        for it in self.current.partitions.iter().filter(|it| self.has_committed(it) == Some(true)) {
+            *keeps_up.entry(it.member.as_deref()).or_insert(true) &= !is_old(self.facts, it) && !was_behind(it);
+        }
+        let is_stuck =
+            |it: &GroupPartition| self.stands_still(it) && keeps_up.get(&it.member.as_deref()) == Some(&true);
+        let partitions = Vec::from_iter(behind.extract_if(.., |it| is_stuck(it)));
+        let first = partitions.first()?;
+        let name = self.name;
+        let names = join(partitions.iter().map(|it| id_of(it)));
+        let member = self.current.members.iter().find(|it| Some(&it.id) == first.member.as_ref());
+        let reader = member.map_or("The group".to_owned(), |it| format!("Member {}", label(it)));
+        let summary = format!("Group {name} is stuck in {names}, although it keeps up with other partitions.");
+        let finding = Finding::new(Cause::PartitionStuck, summary)
+            .detail(format!("The lag there is {}.", self.backlog(&partitions)))
+            .detail(format!("{reader} has not committed {} in {}.", id_of(first), millis(self.still_ms(first))))
+            .detail("It may have paused the partition, or retry one record. More consumers do not help.")
+            .details(retention_risk(&partitions));
+        Some(self.with_record_steps(finding, first, self.facts.is_stuck_after(self.still_ms(first))))
+    }
+
+    /// Returns for how long `partition` has had unconsumed records and no commit, if it had none during the observation.
+    fn still_ms(&self, partition: &GroupPartition) -> u64 {
+        partition.idle_ms.min(partition.age_ms).unwrap_or(0).max(self.observed_ms())
+    }
+
+    /// The start offset of a share group says nothing about the later records.
+    fn stands_still(&self, partition: &GroupPartition) -> bool {
+        let limit = self.facts.long_delay().min(self.facts.thresholds.stuck_after);
+        self.current.kind != GroupKind::Share
+            && self.has_committed(partition) == Some(false)
+            && Duration::from_millis(self.still_ms(partition)) >= limit
     }
 
     /// Returns for how long the group has had unconsumed records in `waiting`, and neither a commit in `own` nor a
@@ -354,7 +420,7 @@ impl Group<'_> {
             Cause::NoRecentCommit,
             format!("{members} not advanced in the last {}.", duration(self.facts.observed)),
         )
-        .detail(format!("The lag is {}.", self.backlog(&partitions)))
+        .detail(format!("The lag in {} is {}.", join(partitions.iter().map(|it| id_of(it))), self.backlog(&partitions)))
         .detail(format!("This is normal for a consumer that commits rarely. It counts as stuck after {limit}."))
         .details(retention_risk(&partitions));
         Some(finding.step("watch the offsets", Command::DescribeGroup(self.name.to_owned())))
@@ -363,9 +429,6 @@ impl Group<'_> {
     fn stuck_member(&self, member: &GroupMember, partitions: &[&GroupPartition], stuck_ms: u64) -> Finding {
         let name = self.name;
         let id = id_of(partitions[0]);
-        // Without a commit, a member that has not skipped the older records is at the start of the log.
-        let offset = partitions[0].committed.or(partitions[0].start).unwrap_or(0);
-        let next = if partitions[0].committed.is_some() { "+1".to_owned() } else { (offset + 1).to_string() };
         let position = (partitions[0].committed.is_none() && partitions[0].not_started > 0).then(|| {
             let latest = number(partitions[0].lag_from.unwrap_or(0));
             format!("It has no offset in {id}. With auto.offset.reset=latest, it began at offset {latest} or later.")
@@ -373,16 +436,29 @@ impl Group<'_> {
         let (names, observed) = (join(partitions.iter().map(|it| id_of(it))), millis(stuck_ms));
         let summary =
             format!("Member {} of group {name} is stuck: it has not committed {names} in {observed}.", label(member));
-        Finding::new(Cause::MemberStuck, summary)
+        let finding = Finding::new(Cause::MemberStuck, summary)
             .detail(format!("Its lag is {}.", self.backlog(partitions)))
             .detail("It still sends heartbeats, so it keeps its partitions. It may be blocked, or retry one record.")
             .details(position)
-            .details(retention_risk(partitions))
-            .step("read the member's log, and look at its next record", Command::ReadRecord(id.clone(), offset))
-            .step(
-                format!("stop the members and skip offset {}, which the group then never processes", number(offset)),
-                Command::Seek(name.to_owned(), id, next),
-            )
+            .details(retention_risk(partitions));
+        self.with_record_steps(finding, partitions[0], true)
+    }
+
+    /// Adds the step that shows the group's next record in `partition`, and with `may_skip` the one that skips it.
+    fn with_record_steps(&self, finding: Finding, partition: &GroupPartition, may_skip: bool) -> Finding {
+        let id = id_of(partition);
+        // Without a commit, a member that has not skipped the older records is at the start of the log.
+        let offset = partition.committed.or(partition.start).unwrap_or(0);
+        let finding =
+            finding.step("read the member's log, and look at its next record", Command::ReadRecord(id.clone(), offset));
+        if !may_skip {
+            return finding;
+        }
+        let next = if partition.committed.is_some() { "+1".to_owned() } else { (offset + 1).to_string() };
+        finding.step(
+            format!("stop the members and skip offset {}, which the group then never processes", number(offset)),
+            Command::Seek(self.name.to_owned(), id, next),
+        )
     }
 
     fn unassigned(&self, partitions: &[&GroupPartition]) -> Finding {
@@ -404,23 +480,44 @@ impl Group<'_> {
         }
     }
 
+    /// Returns by how much `value` has risen in `partitions` during the observation.
+    fn change<'p>(
+        &self,
+        partitions: impl IntoIterator<Item = &'p GroupPartition>,
+        value: fn(&GroupPartition) -> Option<i64>,
+    ) -> i64 {
+        let change = |it| Some(value(it)? - value(self.earlier_partitions.get(&id_of(it))?)?);
+        partitions.into_iter().filter_map(change).sum()
+    }
+
+    /// Returns true if records arrive in `partitions` faster than the group has consumed them between its commits. An
+    /// observation that contains two commits shows a falling lag even then.
+    fn is_outpaced(&self, partitions: &[&GroupPartition]) -> bool {
+        let observed_ms = self.observed_ms() as f64;
+        let consumed = partitions.iter().filter_map(|it| {
+            let earlier = self.earlier_partitions.get(&id_of(it))?;
+            let records = (it.end? - earlier.end?) - (it.lag? - earlier.lag?);
+            let extra_ms = earlier.idle_ms.zip(it.idle_ms).map_or(0.0, |(then, now)| then as f64 - now as f64);
+            Some(records as f64 * observed_ms / (observed_ms + extra_ms).max(1.0))
+        });
+        consumed.sum::<f64>() < self.change(partitions.iter().copied(), |it| it.end) as f64
+    }
+
     /// Returns the coordinator's trend, which covers a longer time, or else the one of the observation.
     ///
     /// A lag counts as rising only if it rose during the observation, because the coordinator's trend may stem from an
-    /// earlier burst. Commits come in steps, so without that trend it must have risen by half of the new records.
+    /// earlier burst. Commits come in steps, so without that trend it must have risen by half of the new records. For
+    /// the same reasons, a lag that rose during the observation never counts as falling.
     fn trend(&self, partitions: &[&GroupPartition]) -> LagTrend {
-        let change = |value: fn(&GroupPartition) -> Option<i64>| {
-            partitions
-                .iter()
-                .filter_map(|it| Some(value(it)? - value(self.earlier_partitions.get(&id_of(it))?)?))
-                .sum::<i64>()
-        };
+        let change = |value| self.change(partitions.iter().copied(), value);
         let growth = change(|it| it.lag);
+        let is_outpaced = self.is_outpaced(partitions);
         let records_per_s = growth.abs() as f64 / self.facts.observed.as_secs_f64();
         match self.current.trend {
-            Some(rising @ LagTrend::Rising { .. }) if growth > 0 => rising,
-            Some(trend @ (LagTrend::Steady | LagTrend::Falling { .. })) => trend,
-            _ if growth < 0 => LagTrend::falling(
+            Some(rising @ LagTrend::Rising { .. }) if growth > 0 || is_outpaced => rising,
+            Some(falling @ LagTrend::Falling { .. }) if growth <= 0 => falling,
+            Some(LagTrend::Steady) => LagTrend::Steady,
+            _ if growth < 0 && !is_outpaced => LagTrend::falling(
                 records_per_s,
                 partitions.iter().filter_map(|it| it.lag).sum(),
                 self.current.not_started,
@@ -430,11 +527,28 @@ impl Group<'_> {
         }
     }
 
-    fn lag(&self, partitions: &[&GroupPartition]) -> Option<Finding> {
+    /// `has_findings` is true if other findings cover the group's other partitions.
+    fn lag(&self, partitions: &[&GroupPartition], has_findings: bool) -> Option<Finding> {
         let (name, worst) = (self.name, partitions.iter().max_by_key(|it| it.lag)?);
         let rate = |records_per_s: f64| format!("{} per second", count(records_per_s.ceil() as u64, "record"));
         let describe = Command::DescribeGroup(name.to_owned());
-        let finding = match self.trend(partitions) {
+        let trend = match self.trend(partitions) {
+            // The lag falls in these partitions, but rises by more in others.
+            LagTrend::Falling { .. } if self.change(&self.current.partitions, |it| it.lag) > 0 => {
+                if has_findings {
+                    return None;
+                }
+                LagTrend::Steady
+            }
+            trend => trend,
+        };
+        let still = Vec::from_iter(partitions.iter().filter(|it| self.stands_still(it)).map(|it| id_of(it)));
+        let still = (!still.is_empty()).then(|| {
+            let names = join(still);
+            format!("It does not advance in {names}. A member may be stuck there, or busy with another partition.")
+        });
+        let hidden = "A quota may throttle the group. Seeing that needs Describe on the cluster.";
+        let finding = match trend {
             LagTrend::Rising { records_per_s } => Finding::new(
                 Cause::LagRising,
                 format!("Group {name} is falling behind: its lag rises by {}.", rate(records_per_s)),
@@ -457,6 +571,8 @@ impl Group<'_> {
                 (partitions.len() > 1)
                     .then(|| format!("The largest part is in {}: {}.", id_of(worst), backlog(&[*worst]))),
             )
+            .details(still)
+            .details(self.facts.are_throttles_hidden.then(|| hidden.to_owned()))
             .details(retention_risk(partitions));
         let (members, total) = (self.current.members.len(), self.current.partitions.len());
         Some(match finding.cause {

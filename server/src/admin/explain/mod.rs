@@ -27,4 +27,5 @@ mod slow;
 mod stopping;
 #[cfg(test)]
 mod tests;
+mod throttles;
 mod words;

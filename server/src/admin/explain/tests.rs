@@ -15,7 +15,7 @@ use super::facts::{
 };
 use super::finding::{Cause, Explanation, Finding};
 use super::{diagnosis, stopping};
-use crate::admin::groups::{GroupDescription, GroupKind, GroupMember, GroupPartition};
+use crate::admin::groups::{GroupDescription, GroupKind, GroupMember, GroupPartition, LagTrend};
 use crate::admin::metadata::TopicPartition;
 
 fn id(partition: i32) -> TopicPartition {
@@ -600,6 +600,60 @@ fn only_a_long_standstill_is_a_fault_and_offers_a_destructive_step() {
     let stuck = of_backlog("PreparingRebalance", 1, 2 * minute, 0);
     assert_eq!(causes(&stuck), [Cause::RebalanceStuck]);
     assert_eq!(stuck.summary, "The nodes and partitions are healthy, but groups and transactions have 1 problem.");
+}
+
+/// Explains a group with one member after an observation of 6 s. Each partition has its earlier and its current
+/// committed offset, end, age and idle time, the last two in seconds.
+fn of_observed(partitions: &[[(i64, i64, u64, u64); 2]], trend: Option<LagTrend>) -> Explanation {
+    let describe = |reading: usize| {
+        let partitions = (0..).zip(partitions).map(|(partition, readings)| {
+            let (committed, end, age_s, idle_s) = readings[reading];
+            let position = kafka_group("Stable", committed, end).partitions.remove(0);
+            GroupPartition { partition, age_ms: Some(age_s * 1_000), idle_ms: Some(idle_s * 1_000), ..position }
+        });
+        GroupDescription { partitions: partitions.collect(), trend, ..kafka_group("Stable", 0, 0) }
+    };
+    let groups = vec![GroupFacts { name: "billing".into(), current: Ok(describe(1)), earlier: Some(describe(0)) }];
+    let facts = Facts { groups, thresholds: Thresholds::default(), observed: Duration::from_secs(6), ..cluster(2) };
+    diagnosis::diagnose(&facts, &Subject::Group("billing".into()))
+}
+
+#[test]
+fn a_stuck_partition_is_named_and_is_skipped_only_after_a_long_time() {
+    let keeping_up = [(100, 110, 1, 1), (700, 710, 1, 1)];
+    for (seconds, steps) in [(60, 1), (3_600, 2)] {
+        let stuck = [(5, 5_000, seconds, seconds), (5, 5_600, seconds + 6, seconds + 6)];
+        let explanation = of_observed(&[keeping_up, stuck], None);
+        assert_eq!((causes(&explanation), explanation.healthy), (vec![Cause::PartitionStuck], false));
+        let finding = &explanation.findings[0];
+        assert!(finding.summary.contains("stuck in orders-1,"), "{}", finding.summary);
+        assert_eq!((finding.next.len(), &finding.next[0].command), (steps, &Some(Command::ReadRecord(id(1), 5))));
+    }
+    let slow = [(0, 5_000, 60, 1), (100, 5_600, 65, 1)];
+    let explanation = of_observed(&[slow, [(5, 5_000, 60, 60), (5, 5_600, 66, 66)]], None);
+    assert_eq!(causes(&explanation), [Cause::LagRising]);
+    assert!(explanation.findings[0].details.iter().any(|it| it.starts_with("It does not advance in orders-1.")));
+}
+
+#[test]
+fn a_rising_lag_is_never_said_to_fall() {
+    let falling = Some(LagTrend::falling(100.0, 5_000, 0));
+    let rising = Some(LagTrend::Rising { records_per_s: 30.0 });
+    // Both consume 70 of 100 records per second. The observation has two commits of the first, and one of the second.
+    let two_commits = [(0, 5_000, 60, 4), (700, 5_600, 59, 0)];
+    let one_commit = [(0, 5_000, 60, 1), (350, 5_600, 62, 2)];
+    let fast = [(0, 5_000, 60, 4), (2_000, 5_600, 40, 0)];
+    let new_backlog = [(0, 0, 0, 60), (0, 9_000, 5, 66)];
+    for (partitions, trend, expected) in [
+        (&[two_commits][..], None, Cause::LagSteady),
+        (&[two_commits], rising, Cause::LagRising),
+        (&[one_commit], falling, Cause::LagSteady),
+        (&[fast, new_backlog], None, Cause::LagSteady),
+        (&[fast], rising, Cause::LagFalling),
+        (&[fast], falling, Cause::LagFalling),
+    ] {
+        assert_eq!(causes(&of_observed(partitions, trend)), [expected], "{partitions:?} {trend:?}");
+    }
 }
 
 #[test]

@@ -107,7 +107,7 @@ impl FromStr for Threshold {
             Quantity::Cpu => Err("cpu needs a limit in percent, as in `loadgen compare --fail-if 'cpu>+5%'`".into()),
             Quantity::Rate => parse_rate(limit),
             _ if limit.parse::<f64>().is_ok() => Err("the limit needs a unit, as in 10ms or 100MB".into()),
-            Quantity::Throughput => Ok(parse_size::<u64>(limit.trim_end_matches("/s"))? as f64 / 1e6),
+            Quantity::Throughput => Ok(parse_size::<u64>(units::size_in_rate(limit)?)? as f64 / 1e6),
             _ => Ok(parse_duration(limit)?.as_secs_f64() * 1e3),
         };
         Condition::parse(text, parse_limit).map(Threshold)

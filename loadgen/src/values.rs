@@ -5,13 +5,17 @@ use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 
 use serde::Serialize;
+use units::time::{self, Zone};
 
 /// The longest duration that an option may have.
 pub(crate) const MAX_DURATION: Duration = Duration::from_secs(30 * 86_400);
 
+/// A larger Unix time is in milliseconds.
+const MAX_UNIX_SECONDS: f64 = 1e11;
+
 /// Parses `500ms` or `2m30s`. A plain number is in seconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let duration = match text.parse() {
+    let duration = match text.trim().parse() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
         Err(_) => units::parse_duration(text),
     };
@@ -29,14 +33,17 @@ pub(crate) fn parse_positive_seconds(text: &str) -> Result<f64, String> {
     Some(parse_seconds(text)?).filter(|&seconds| seconds > 0.0).ok_or_else(|| "the duration must be above 0".into())
 }
 
-/// Parses an RFC 3339 time in UTC, or seconds since the Unix epoch. Returns milliseconds since the epoch.
+/// Parses a time as `corelog` does, or seconds since the Unix epoch. Returns milliseconds since the epoch.
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
-    let since_epoch = match text.parse() {
-        Ok(seconds) => Duration::try_from_secs_f64(seconds).ok(),
-        Err(_) => humantime::parse_rfc3339_weak(text).ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok()),
+    let Ok(seconds) = text.trim().parse::<f64>() else {
+        #[expect(clippy::disallowed_methods, reason = "the options are parsed before there is an Io")]
+        let now_ms = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as i64);
+        return Ok(time::parse(text, &Zone::UTC, now_ms)? as u64);
     };
-    let ms = since_epoch.and_then(|time| u64::try_from(time.as_millis()).ok());
-    ms.ok_or_else(|| "expected a time in UTC such as 2027-01-31T12:00:00Z, or seconds since the Unix epoch".into())
+    if !(0.0..MAX_UNIX_SECONDS).contains(&seconds) {
+        return Err("a number is in seconds since the Unix epoch; write @ before milliseconds".into());
+    }
+    Ok(Duration::from_secs_f64(seconds).as_millis() as u64)
 }
 
 /// Parses a size or a count: `100`, `50k`, `64KiB` or `2GB`.
@@ -47,7 +54,7 @@ pub(crate) fn parse_size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
 
 /// Parses a rate per second: `0.5`, `50k` or `1M/s`.
 pub(crate) fn parse_rate(text: &str) -> Result<f64, String> {
-    let text = text.strip_suffix("/s").unwrap_or(text);
+    let text = text.trim().trim_end_matches("/s");
     let rate = text.parse().ok().or_else(|| Some(parse_size::<u64>(text).ok()? as f64));
     let rate = rate.filter(|rate| rate.is_finite() && *rate >= 0.0 && !text.ends_with(['B', 'b']));
     rate.ok_or_else(|| "expected records per second, such as 5000, 50k or 1M".into())
@@ -112,6 +119,7 @@ mod tests {
         assert!(["-1", "nan", "soon", "31days"].iter().all(|text| parse_duration(text).is_err()));
         assert!(["-1", "inf", "10MB/s"].iter().all(|text| parse_rate(text).is_err()));
         assert_eq!(["86400.5", "1970-01-02T00:00:00.5Z"].map(parse_time), [Ok(86_400_500), Ok(86_400_500)]);
-        assert!(parse_size::<i32>("4GB").is_err());
+        assert_eq!(parse_time("1970-01-02 01:00+01:00"), Ok(86_400_000));
+        assert!(parse_size::<i32>("4GB").is_err() && parse_time("1799067600000").is_err());
     }
 }

@@ -1,7 +1,9 @@
-//! Sizes, durations and numbers as people write and read them, for the broker's flags, its tools and loadgen.
+//! Sizes, durations, times and numbers as people write and read them, for the broker's flags, its tools and loadgen.
 //!
 //! The broker and its tools count sizes in powers of 1024, whatever the unit's spelling. loadgen counts `k` and `MB` in
 //! powers of 1000, because it also reads numbers of records with them. A caller adds its own range and error message.
+
+pub mod time;
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -29,20 +31,46 @@ pub fn parse_decimal_size(text: &str) -> Option<u64> {
 }
 
 fn parse_size_with(config: parse_size::Config, text: &str) -> Option<u64> {
-    if digits(text) > MAX_SIZE_DIGITS {
+    let text = text.trim();
+    // `10.000` is ten thousand in many countries.
+    let is_fraction_of_byte = text.contains('.') && !text.contains(char::is_alphabetic);
+    if digits(text) > MAX_SIZE_DIGITS || is_fraction_of_byte {
         return None;
     }
     config.parse_size(text).ok()
 }
 
-/// Parses a duration with units, such as `500ms`, `15m`, `1h30m` or `7d`. Returns `None` if the text is malformed or
-/// the duration overflows.
+/// Returns the size in a rate of bytes, such as `200MiB` in `200MiB/s`.
+///
+/// # Errors
+/// If the unit is one of bits, such as `Mb`, `Mbit` or `Mbps`. `mb` and `MB` are bytes.
+pub fn size_in_rate(text: &str) -> Result<&str, String> {
+    let text = text.trim();
+    let size = text.strip_suffix("/s").unwrap_or(text);
+    let unit = size.trim_start_matches(|c: char| !c.is_alphabetic());
+    let is_bits = unit.starts_with(char::is_uppercase) && unit.ends_with('b') || unit.contains("bit");
+    if is_bits || unit.ends_with("bps") {
+        return Err(format!("{unit} counts bits, but the rate must be in bytes, such as 12MiB/s for 100 Mbit/s"));
+    }
+    Ok(size)
+}
+
+/// Parses a whole number, which may have thousands separators as [`number`] writes them.
+pub fn parse_integer(text: &str) -> Option<i64> {
+    let text = text.trim();
+    let value = text.replace(',', "").parse().ok()?;
+    (!text.contains(',') || number(value) == text.trim_start_matches('+')).then_some(value)
+}
+
+/// Parses a duration with units, such as `500ms`, `15m`, `1h30m` or `7d`, in either case. Returns `None` if the text
+/// is malformed or the duration overflows. A lone `M` is refused, because it can mean minutes, months or millions.
 pub fn parse_duration(text: &str) -> Option<Duration> {
     let has_long_number = text.split(char::is_alphabetic).any(|number| digits(number) > MAX_NUMBER_DIGITS);
-    if has_long_number || digits(text) > MAX_DURATION_DIGITS {
+    let is_ambiguous = text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M");
+    if has_long_number || digits(text) > MAX_DURATION_DIGITS || is_ambiguous {
         return None;
     }
-    humantime::parse_duration(text).ok()
+    humantime::parse_duration(&text.trim().to_lowercase()).ok()
 }
 
 /// Returns an integer with thousands separators, such as `48,210`.
@@ -153,6 +181,16 @@ mod tests {
         for text in ["", "GiB", "1,5GiB", "-1", "99999999999T", "1x", "184467440737095516155e-1B"] {
             assert_eq!([parse_size(text), parse_decimal_size(text)], [None, None], "{text}");
         }
+    }
+
+    #[test]
+    fn spaces_and_case_change_nothing_but_bits_and_months_are_refused() {
+        assert_eq!(["7d ", " 7 D", "1Week"].map(parse_duration), [Some(Duration::from_secs(7 * 86_400)); 3]);
+        assert_eq!((parse_duration("15M"), parse_size(" 2 gb "), parse_size("10.000")), (None, Some(2 << 30), None));
+        assert_eq!(["100MB/s ", "100mb/s", "100 MiB"].map(size_in_rate), ["100MB", "100mb", "100 MiB"].map(Ok));
+        assert!(["100Mb/s", "1 Gib", "100mbit/s", "100Mbps"].into_iter().all(|it| size_in_rate(it).is_err()));
+        let integers = ["10,252", "-1,000", "+1,000", "1,5", "10,25,2"].map(parse_integer);
+        assert_eq!(integers, [Some(10_252), Some(-1_000), Some(1_000), None, None]);
     }
 
     /// A saved result of loadgen has its durations in this form.

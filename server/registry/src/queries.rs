@@ -283,6 +283,10 @@ impl Session<'_> {
         subject: Option<&str>,
         parameters: &Parameters,
     ) -> Result<Body, Error> {
+        // `corelog schema import` must tell a level that was set from the default.
+        if subject.is_none() && parameters.is_set("withoutDefaults") {
+            return Ok(Body::Fields(state.own_setting(setting, None).cloned().unwrap_or_default()));
+        }
         let global = with_default(setting, state.own_setting(setting, None));
         let Some(subject) = subject else { return Ok(Body::Fields(global)) };
         self.require(Operation::Describe, Some(subject))?;

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use engine_metadata::acls::{CLUSTER_NAME, Defect};
 use serde::Serialize;
 use wire::protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
 use wire::protocol::messages::delete_acls::{DeleteAclsFilter, DeleteAclsRequest};
@@ -10,6 +11,7 @@ use wire::protocol::messages::describe_acls::DescribeAclsRequest;
 use super::client::{AdminClient, Target};
 use super::error::{AdminError, AdminResult, ErrorKind, check_error};
 use super::routing::MAX_BATCH;
+use super::values::names;
 
 /// The wire codes of one field of an ACL, as a list of names. The first name has the code 2.
 type Names = &'static [&'static str];
@@ -65,7 +67,58 @@ pub(crate) struct Acl {
     pub host: String,
 }
 
+/// A stored ACL in a list.
+#[derive(Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct ListedAcl {
+    #[serde(flatten)]
+    pub acl: Acl,
+    /// The reason why the ACL matches nothing that it was evidently meant for, as a clause. Otherwise null.
+    pub defect: Option<String>,
+}
+
+impl From<Acl> for ListedAcl {
+    fn from(acl: Acl) -> ListedAcl {
+        ListedAcl { defect: acl.defect(), acl }
+    }
+}
+
 impl Acl {
+    /// Parses an ACL whose principal, name and host are as an operator has typed them. Returns one ACL for each
+    /// resource.
+    pub(crate) fn understood(self) -> Result<Vec<Acl>, String> {
+        self.check_kind()?;
+        let principal = names::principal(&self.principal)?;
+        let host = names::host(&self.host, self.permission == "deny")?;
+        let resources = names::resources(self.resource_type, &self.name, self.pattern == "prefixed")?;
+        let acl = |name| Acl { principal: principal.clone(), name, host: host.clone(), ..self };
+        Ok(resources.into_iter().map(acl).collect())
+    }
+
+    /// Checks that the resource can exist, and has the operation.
+    fn check_kind(&self) -> Result<(), String> {
+        let Acl { resource_type, operation, .. } = self;
+        let valid = Acl::operations_on(resource_type);
+        if !valid.contains(operation) {
+            return Err(format!("a {resource_type} has no operation {operation}; it has {}", valid.join(", ")));
+        }
+        if *resource_type == "cluster" && self.name.trim() != CLUSTER_NAME {
+            return Err(format!("the cluster has the name {CLUSTER_NAME}"));
+        }
+        Ok(())
+    }
+
+    /// See [`ListedAcl::defect`].
+    pub(crate) fn defect(&self) -> Option<String> {
+        let name_defect = || names::resource_defect(self.resource_type, &self.name, self.pattern == "prefixed");
+        Defect::find(&self.principal, &self.host)
+            .map(|defect| defect.to_string())
+            .or_else(|| names::host(&self.host, self.permission == "deny").err())
+            .or_else(|| names::user_defect(self.principal.strip_prefix("User:")?))
+            .or_else(name_defect)
+            .or_else(|| self.check_kind().err())
+    }
+
     /// Returns the operations that mean something on a resource of `resource_type`.
     pub(crate) fn operations_on(resource_type: &str) -> Names {
         match resource_type {

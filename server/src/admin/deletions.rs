@@ -39,9 +39,13 @@ pub(super) fn may_delete_records(name: &str, old: Option<&str>, new: Option<&str
 
 /// Returns false if the topic config `name` has no effect on a topic with `configs`.
 pub(super) fn applies_to(name: &str, configs: &Configs) -> bool {
-    let policy = configs.get(CLEANUP_POLICY).and_then(|it| it.value.as_deref());
     let needs_compaction = topic_configs::find(name).is_some_and(|def| def.deletes == Deletes::IfLoweredAndCompacted);
-    !needs_compaction || policy.is_none_or(|policy| policy.contains("compact"))
+    !needs_compaction || is_compacted(configs) != Some(false)
+}
+
+/// Returns whether a topic with `configs` is compacted, or `None` if they do not tell.
+pub(super) fn is_compacted(configs: &Configs) -> Option<bool> {
+    Some(configs.get(CLEANUP_POLICY)?.value.as_ref()?.contains("compact"))
 }
 
 impl AdminClient {

@@ -1,17 +1,21 @@
 //! Looks up the offsets of partitions.
 
+mod ages;
+
 use std::collections::BTreeMap;
+use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
 use serde::Serialize;
+use units::time;
 use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
 use wire::protocol::messages::list_offsets::{ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic};
 use wire::protocol::{ApiKey, ErrorCode};
 
 use super::client::{AdminClient, Target};
-use super::clock::Backoff;
-use super::error::{AdminResult, check_resource};
+use super::clock::{Backoff, wall_clock_ms};
+use super::error::{AdminError, AdminResult, check_resource};
 use super::metadata::{TopicInfo, TopicPartition};
 use super::routing::Results;
 
@@ -20,6 +24,9 @@ const CONSUMER_ID: i32 = -1;
 const DEBUGGING_REPLICA_ID: i32 = -2;
 /// How long a reader waits for a new leader to report the latest offset. That takes one commit, or else a whole outage.
 const NEW_LEADER_WAIT: Duration = Duration::from_secs(2);
+
+/// An offset is taken for a Unix time if that time is at most this far from now.
+const YEAR_MS: u64 = 366 * 86_400_000;
 
 /// The offset to look up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,6 +60,49 @@ pub(crate) enum Position {
     BeforeEnd(i64),
     /// The first record with at least this timestamp, in milliseconds since the Unix epoch, or else the end.
     Time(i64),
+}
+
+/// Writes the form that the parser reads back. A time is absolute.
+impl fmt::Display for Position {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            Position::Earliest => f.write_str("earliest"),
+            Position::Latest => f.write_str("latest"),
+            Position::Offset(offset) => offset.fmt(f),
+            Position::BeforeEnd(count) => write!(f, "-{count}"),
+            Position::Time(ms) => f.write_str(&time::format(ms)),
+        }
+    }
+}
+
+impl Position {
+    /// Returns the position as it was understood, such as `offset 1,200` or `2026-03-01T12:00:00Z (7 d ago)`.
+    pub(crate) fn describe(self) -> String {
+        match self {
+            Position::Earliest => "the start".to_owned(),
+            Position::Latest => "the end".to_owned(),
+            Position::Offset(offset) => format!("offset {}", units::number(offset)),
+            Position::BeforeEnd(count) => format!("{} before the end", units::count(count, "offset")),
+            Position::Time(ms) => {
+                let now_ms = wall_clock_ms();
+                let distance = units::duration(Duration::from_secs(ms.abs_diff(now_ms) / 1_000));
+                if ms > now_ms { format!("{self} (in {distance})") } else { format!("{self} ({distance} ago)") }
+            }
+        }
+    }
+}
+
+/// Refuses an offset that is beyond all `ends`, and that is a recent Unix time in seconds or milliseconds.
+pub(super) fn check_not_a_time(offset: i64, mut ends: impl Iterator<Item = i64>) -> AdminResult<()> {
+    let now_ms = wall_clock_ms();
+    let as_time = [offset.saturating_mul(1_000), offset].into_iter().find(|ms| ms.abs_diff(now_ms) <= YEAR_MS);
+    match as_time {
+        Some(ms) if ends.all(|end| offset > end) => Err(AdminError::invalid(format!(
+            "Offset {offset} is beyond the end of the log, and looks like a Unix time. For that time, write {} or @{ms}",
+            time::format(ms)
+        ))),
+        _ => Ok(()),
+    }
 }
 
 /// The start and end offsets of partitions.
@@ -133,6 +183,11 @@ impl AdminClient {
 
     /// Returns the offset of `position` in each partition, moved into the partition's range if it is outside.
     pub(super) fn resolve(&self, logs: &LogRanges, position: Position) -> AdminResult<BTreeMap<TopicPartition, i64>> {
+        if let Position::Offset(offset) = position
+            && !logs.is_empty()
+        {
+            check_not_a_time(offset, logs.values().map(|log| log.end))?;
+        }
         let by_time = match position {
             Position::Time(ms) => self.every_offset(logs.keys().cloned(), OffsetSpec::Timestamp(ms))?,
             _ => BTreeMap::new(),

@@ -98,6 +98,9 @@ pub(crate) struct TopicChange {
     pub may_delete_records: bool,
     /// An upper limit on the existing records that the change can delete. Null if their number cannot be read.
     pub max_deleted_records: Option<u64>,
+    /// True if a compacted topic that may have records gets more partitions. Most keys then move to another partition,
+    /// so their old values are never replaced or deleted.
+    pub moves_compacted_keys: bool,
 }
 
 #[derive(Debug, Serialize)]
@@ -290,6 +293,7 @@ impl AdminClient {
             configs: configs.collect(),
             may_delete_records: false,
             max_deleted_records: Some(0),
+            moves_compacted_keys: false,
         })
     }
 
@@ -327,8 +331,11 @@ impl AdminClient {
     /// [`AdminClient::plan_topics`] never plans that, because an old file must not weaken a topic after an upgrade.
     pub(crate) fn plan_topic(&self, spec: &TopicSpec) -> AdminResult<TopicChange> {
         let topic = self.topic_with_moves(&spec.name)?;
-        let configs =
-            if spec.configs.is_empty() { Configs::new() } else { self.configs(ConfigResource::Topic(&spec.name))? };
+        let configs = match self.configs(ConfigResource::Topic(&spec.name)) {
+            // Adding partitions needs no access to the configs.
+            Err(error) if error.kind == ErrorKind::Denied && spec.configs.is_empty() => Configs::new(),
+            configs => configs?,
+        };
         let mut change = self.plan_change(&topic, &configs, spec, false)?;
         let relaxed = Some(RELAXED.to_owned());
         if spec.configs.get(DURABILITY) == Some(&relaxed)
@@ -381,8 +388,10 @@ impl AdminClient {
             }
         }
         let may_delete_records = self.may_delete_records(name, configs, &changes);
-        let max_deleted_records =
-            if may_delete_records { self.max_records(std::slice::from_ref(topic)).remove(0) } else { Some(0) };
+        let max_records = || self.max_records(std::slice::from_ref(topic)).remove(0);
+        let max_deleted_records = if may_delete_records { max_records() } else { Some(0) };
+        let moves_compacted_keys =
+            partitions > old_partitions && deletions::is_compacted(configs) == Some(true) && max_records() != Some(0);
         let change = TopicChange {
             name: name.clone(),
             old_partitions: Some(old_partitions),
@@ -391,6 +400,7 @@ impl AdminClient {
             configs: changes,
             may_delete_records,
             max_deleted_records,
+            moves_compacted_keys,
         };
         self.send_change(&change, true).map_err(|failed| failed.error)?;
         Ok(change)
@@ -477,6 +487,7 @@ impl AdminClient {
     /// records are omitted.
     pub(crate) fn plan_trim(&self, name: &str, partitions: &[i32], to: Position) -> AdminResult<Vec<Trim>> {
         let logs = self.log_ranges(&self.topic(name)?, partitions)?;
+        let starts = self.resolve(&logs, to)?;
         // A mistyped offset must not delete the whole partition.
         if let Position::Offset(offset) = to
             && let Some((key, log)) = logs.iter().find(|(_, log)| offset > log.end)
@@ -486,7 +497,10 @@ impl AdminClient {
                 log.end
             )));
         }
-        let trims = self.resolve(&logs, to)?.into_iter().map(|(key, start_offset)| Trim {
+        if let Position::Time(_) = to {
+            self.check_ages(starts.iter().map(|(key, start)| (key.clone(), logs[key].start..*start)).collect())?;
+        }
+        let trims = starts.into_iter().map(|(key, start_offset)| Trim {
             partition: key.partition,
             old_start_offset: logs[&key].start,
             start_offset,

@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser};
 use clap::{Args, Subcommand};
-use engine_metadata::acls::{CLUSTER_NAME, Defect, Host};
+use engine_metadata::acls::CLUSTER_NAME;
 use serde_json::json;
 
 use super::args::{ConfirmArgs, Family};
 use super::outcome::{Failure, Outcome, SUCCESS};
 use super::output::{DRY_RUN, count, list, note, table};
-use crate::admin::acls::{Acl, OPERATIONS};
+use crate::admin::acls::{Acl, ListedAcl, OPERATIONS};
+use crate::admin::values::names;
 
 /// The subcommands of `corelog acl`.
 #[derive(Debug, Subcommand)]
@@ -47,7 +48,7 @@ pub struct Selection {
     /// A user, such as app or CN=app, or * for all users. Can be repeated
     #[arg(long = "user", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     users: Vec<String>,
-    /// A topic, or * for all topics. Can be repeated
+    /// A topic, several with commas, or * for all topics. Can be repeated
     #[arg(long = "topic", value_name = "TOPIC", value_parser = NonEmptyStringValueParser::new())]
     topics: Vec<String>,
     /// A group, or * for all groups. Can be repeated
@@ -74,10 +75,6 @@ pub struct Selection {
     host: Option<String>,
 }
 
-fn principal(user: &str) -> String {
-    format!("User:{}", user.strip_prefix("User:").unwrap_or(user))
-}
-
 impl Selection {
     /// Returns the type, name and pattern of each resource.
     fn resources(&self) -> Vec<(&'static str, &str, &'static str)> {
@@ -92,31 +89,40 @@ impl Selection {
         self.operations.iter().any(|it| it.eq_ignore_ascii_case(operation))
     }
 
-    /// Returns true if `acl` has every field that is given. A name matches only itself, not a prefix or `*`.
-    fn matches(&self, acl: &Acl) -> bool {
-        let resources = self.resources();
-        let is_resource = match resources.is_empty() {
-            true => !self.prefixed || acl.pattern == "prefixed",
-            false => resources.contains(&(acl.resource_type, acl.name.as_str(), acl.pattern)),
+    /// Returns those of `all` that have every field that is given. A name matches only itself, not a prefix or `*`.
+    fn select(&self, all: &BTreeSet<Acl>) -> Vec<Acl> {
+        let principals = self.users.iter().flat_map(|text| {
+            let exact = [text.clone(), format!("User:{text}")];
+            names::select(exact, names::principal(text), |it| all.iter().any(|acl| acl.principal == it))
+        });
+        let principals = BTreeSet::from_iter(principals);
+        let given = self.resources();
+        let resources = given.iter().flat_map(|&(kind, text, pattern)| {
+            let meant = names::resources(kind, text, pattern == "prefixed").unwrap_or_default();
+            let is_stored = |it: &str| all.iter().any(|acl| acl.resource_type == kind && acl.name == it);
+            names::select([text.to_owned()], meant, is_stored).into_iter().map(move |name| (kind, name, pattern))
+        });
+        let resources = BTreeSet::from_iter(resources);
+        let hosts = self.host.as_ref().map(|text| {
+            names::select([text.clone()], names::host(text, true), |it| all.iter().any(|acl| acl.host == it))
+        });
+        let matches = |acl: &&Acl| {
+            let is_resource = match given.is_empty() {
+                true => !self.prefixed || acl.pattern == "prefixed",
+                false => resources.contains(&(acl.resource_type, acl.name.clone(), acl.pattern)),
+            };
+            is_resource
+                && (self.users.is_empty() || principals.contains(&acl.principal))
+                && (self.operations.is_empty() || self.has_operation(acl.operation))
+                && (!self.deny || acl.permission == "deny")
+                && hosts.as_ref().is_none_or(|hosts| hosts.contains(&acl.host))
         };
-        is_resource
-            && (self.users.is_empty() || self.users.iter().any(|it| [it, &principal(it)].contains(&&acl.principal)))
-            && (self.operations.is_empty() || self.has_operation(acl.operation))
-            && (!self.deny || acl.permission == "deny")
-            && self.host.as_ref().is_none_or(|host| *host == acl.host)
+        all.iter().filter(matches).cloned().collect()
     }
 
     fn acls(&self, producer: bool, consumer: bool) -> Result<Vec<Acl>, String> {
-        // Other commands accept any host, so that an ACL without an effect can be found and deleted.
-        if self.host.as_deref().is_some_and(|host| matches!(Host::parse(host), Host::MalformedRange | Host::Other)) {
-            return Err("--host must be an IP address, a range such as 10.0.0.0/8, or *".to_owned());
-        }
         let mut acls = BTreeSet::new();
         for (resource_type, name, pattern) in self.resources() {
-            let valid = Acl::operations_on(resource_type);
-            if let Some(wrong) = OPERATIONS.iter().find(|it| self.has_operation(it) && !valid.contains(it)) {
-                return Err(format!("A {resource_type} has no operation {wrong}; it has {}", valid.join(", ")));
-            }
             let is_wanted = |operation: &&&str| match (resource_type, **operation) {
                 _ if self.has_operation(operation) => true,
                 ("topic", "describe") => producer || consumer,
@@ -124,22 +130,25 @@ impl Selection {
                 ("topic" | "group", "read") => consumer,
                 _ => false,
             };
-            let operations: Vec<&'static str> = valid.iter().filter(is_wanted).copied().collect();
+            let operations: Vec<&'static str> = OPERATIONS.iter().filter(is_wanted).copied().collect();
             if operations.is_empty() {
                 return Err(format!(
                     "No operation is given for the {resource_type}; pass --operation, --producer or --consumer"
                 ));
             }
             for user in &self.users {
-                acls.extend(operations.iter().map(|operation| Acl {
-                    principal: principal(user),
-                    resource_type,
-                    name: name.to_owned(),
-                    pattern,
-                    operation,
-                    permission: if self.deny { "deny" } else { "allow" },
-                    host: self.host.clone().unwrap_or("*".to_owned()),
-                }));
+                for operation in &operations {
+                    let typed = Acl {
+                        principal: user.clone(),
+                        resource_type,
+                        name: name.to_owned(),
+                        pattern,
+                        operation,
+                        permission: if self.deny { "deny" } else { "allow" },
+                        host: self.host.clone().unwrap_or("*".to_owned()),
+                    };
+                    acls.extend(typed.understood().map_err(|reason| format!("No ACL was set: {reason}"))?);
+                }
             }
         }
         if acls.is_empty() {
@@ -153,14 +162,13 @@ impl Selection {
 
 pub(super) fn run(Family { command, client }: Family<AclCommand>) -> Outcome {
     let admin = client.connect()?;
-    let matching = |selection: &Selection| {
-        admin.acls().map(|all| Vec::from_iter(all.into_iter().filter(|it| selection.matches(it))))
-    };
+    let matching = |selection: &Selection| admin.acls().map(|all| selection.select(&all));
     match command {
         AclCommand::List(selection) => {
             let acls = matching(&selection)?;
-            client.print(&acls, |acls| if acls.is_empty() { "No ACL matches.".to_owned() } else { render(acls) });
-            warn_of_defects(&acls);
+            let listed = Vec::from_iter(acls.iter().cloned().map(ListedAcl::from));
+            client.print(&listed, |_| if acls.is_empty() { "No ACL matches.".to_owned() } else { render(&acls) });
+            warn_of_defects(&listed);
         }
         AclCommand::Set { selection, producer, consumer, dry_run } => {
             let acls = selection.acls(producer, consumer).map_err(Failure::usage)?;
@@ -193,13 +201,11 @@ pub(super) fn run(Family { command, client }: Family<AclCommand>) -> Outcome {
     SUCCESS
 }
 
-/// Names each pair of a principal and a host that matches no client.
-fn warn_of_defects(acls: &[Acl]) {
-    let mut subjects = BTreeSet::new();
-    for Acl { principal, host, .. } in acls.iter().filter(|it| subjects.insert((&it.principal, &it.host))) {
-        if let Some(defect) = Defect::find(principal, host) {
-            note(&format!("Warning: the ACL for {principal:?} from {host:?} has no effect, because {defect}."));
-        }
+/// Names each defect once for each pair of a principal and a host.
+fn warn_of_defects(listed: &[ListedAcl]) {
+    let defects = listed.iter().filter_map(|it| Some((&it.acl.principal, &it.acl.host, it.defect.as_ref()?)));
+    for (principal, host, defect) in BTreeSet::from_iter(defects) {
+        note(&format!("Warning: the ACL for {principal:?} from {host:?} has no effect, because {defect}."));
     }
 }
 
@@ -208,7 +214,8 @@ pub(super) fn render(acls: &[Acl]) -> String {
     let mut rows = BTreeMap::<_, Vec<_>>::new();
     for it in acls {
         let key: [&str; 6] = [&it.principal, it.permission, it.resource_type, &it.name, it.pattern, &it.host];
-        rows.entry(key).or_default().push(it.operation);
+        let mark = if it.defect().is_some() { " (no effect)" } else { "" };
+        rows.entry(key).or_default().push(format!("{}{mark}", it.operation));
     }
     let rows = rows.into_iter().map(|(key, operations)| key.map(str::to_owned).into_iter().chain([list(operations)]));
     table(["PRINCIPAL", "PERMISSION", "RESOURCE", "NAME", "PATTERN", "HOST", "OPERATIONS"], rows)

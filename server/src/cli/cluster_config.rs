@@ -6,7 +6,7 @@ use serde_json::json;
 use super::args::{ClientArgs, ConfirmArgs, Family};
 use super::outcome::{Outcome, SUCCESS};
 use super::output;
-use super::topic::{deletion_warning, note_ignored_configs};
+use super::topic::{config_value, deletion_warning, note_ignored_configs};
 use crate::admin::cluster_configs::{ClusterConfigs, ConfigUpdate, NodeConfig};
 use crate::admin::configs::{ConfigChanges, ConfigSource};
 use crate::admin::values;
@@ -109,9 +109,10 @@ fn change(client: &ClientArgs, changes: &ConfigChanges, ChangeScope { node, conf
     note_ignored_configs(updates.iter().filter(|it| !it.is_deleted).map(|it| &it.name));
     let scope = node.map_or("all nodes".to_owned(), |id| format!("node {id}"));
     let destructive = updates.iter().filter(|it| it.may_delete_records).map(|it| {
-        let new = it.value.as_deref().unwrap_or("its next source");
-        let old =
-            if it.old_values.is_empty() { String::new() } else { format!(" from {}", it.old_values.join(" or ")) };
+        let understood = |value: &String| config_value(&it.name, Some(value));
+        let new = it.value.as_ref().map_or("its next source".to_owned(), understood);
+        let old = Vec::from_iter(it.old_values.iter().map(understood)).join(" or ");
+        let old = if old.is_empty() { old } else { format!(" from {old}") };
         format!("{}{old} to {new}", it.name)
     });
     let destructive = destructive.collect::<Vec<_>>().join(", and ");
@@ -132,7 +133,7 @@ fn change(client: &ClientArgs, changes: &ConfigChanges, ChangeScope { node, conf
             (true, false) => "Would set",
             (true, true) => "Would delete",
         };
-        let value = value.as_ref().map_or(String::new(), |value| format!("={value}"));
+        let value = value.as_ref().map_or(String::new(), |value| format!("={}", config_value(name, Some(value))));
         let overrides = overridden_on.iter().map(|id| {
             format!("\nNode {id} keeps its own value until `corelog cluster config delete {name} --node {id}`.")
         });

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use serde_json::json;
+use units::time::Zone;
 
 use super::args::{ClientArgs, ConfirmArgs, Family};
 use super::outcome::{Outcome, SUCCESS, health};
@@ -89,16 +90,16 @@ pub struct Position(SeekTarget);
 pub struct Selection(TopicSelection);
 
 fn parse_target(text: &str) -> Result<Position, String> {
-    values::seek_target(text).map(Position)
+    values::seek_target(text, &Zone::UTC).map(Position)
 }
 
 fn parse_selection(text: &str) -> Result<Selection, String> {
     let (topic, list) = text.split_once(':').map_or((text, None), |(topic, list)| (topic, Some(list)));
     let partitions =
-        list.into_iter().flat_map(|list| list.split(',')).map(|index| index.parse().ok().filter(|it| *it >= 0));
+        list.into_iter().flat_map(|list| list.split(',')).map(|index| index.trim().parse().ok().filter(|it| *it >= 0));
     let partitions = partitions.collect::<Option<_>>().filter(|_| !topic.is_empty());
     let partitions = partitions.ok_or("expected a topic, or a topic with partitions such as orders:0,1")?;
-    Ok(Selection(TopicSelection { topic: topic.to_owned(), partitions }))
+    Ok(Selection(TopicSelection { topic: topic.trim().to_owned(), partitions }))
 }
 
 pub(super) fn run(Family { command, client }: Family<GroupCommand>) -> Outcome {
@@ -275,6 +276,7 @@ fn apply(admin: &AdminClient, client: &ClientArgs, plan: &OffsetPlan, confirm: C
         let (old, lag) = (or_dash(it.old.map(number)), number(it.end - it.new));
         [it.topic.clone(), it.partition.to_string(), old, number(it.new), lag, effect]
     });
+    plan.to.iter().for_each(|to| client.say(&format!("The new position is {}.", to.description)));
     client.say(&table(["TOPIC", "PART", "OLD", "NEW", "NEW LAG", "EFFECT"], rows));
     let (group, offsets) = (escape(&plan.group), count(plan.changes.len(), "offset"));
     match &plan.conflict {
@@ -290,7 +292,7 @@ fn apply(admin: &AdminClient, client: &ClientArgs, plan: &OffsetPlan, confirm: C
     if is_applied {
         admin.apply_offsets(plan)?;
     }
-    let result = json!({ "group": plan.group, "changes": plan.changes, "dry_run": !is_applied });
+    let result = json!({ "group": plan.group, "to": plan.to, "changes": plan.changes, "dry_run": !is_applied });
     client.print(&result, |_| match (is_applied, plan.creates_group) {
         (false, _) => "Dry run: nothing was changed.".to_owned(),
         (true, true) => format!("Created group {group} with {offsets}."),

@@ -6,9 +6,10 @@ use serde_json::json;
 
 use super::args::{ConfirmArgs, Family};
 use super::outcome::{Failure, Outcome, SUCCESS};
-use super::output::{DRY_RUN, size, table};
+use super::output::{DRY_RUN, note, size, table};
 use crate::admin::quotas::{Quota, QuotaEntity};
 use crate::admin::values;
+use crate::admin::values::names;
 
 /// The flag and Kafka's key of each limit.
 const LIMITS: [(&str, &str); 5] = [
@@ -97,6 +98,45 @@ fn positive(text: &str) -> Result<f64, String> {
         .ok_or("expected a positive number".to_owned())
 }
 
+/// Parses the name of a user, a client id or an address. A client id stays as it is, because any text is a valid one.
+fn parse_name(entity_type: &str, text: &str) -> Result<String, String> {
+    let name = match entity_type {
+        "user" => names::user(text)?,
+        "ip" => text.trim().to_owned(),
+        _ => text.to_owned(),
+    };
+    check_not_wildcard(entity_type, &name)?;
+    Ok(name)
+}
+
+fn check_not_wildcard(entity_type: &str, name: &str) -> Result<(), String> {
+    if ["*", "<default>"].contains(&name) {
+        return Err(format!("a quota's {entity_type} cannot be {name}; use --default-{entity_type}"));
+    }
+    Ok(())
+}
+
+/// Returns the reason why a stored quota does not apply to the clients that it was evidently meant for.
+fn defect(quota: &Quota) -> Option<String> {
+    quota.entity.iter().find_map(|(entity_type, name)| {
+        let name = name.as_deref()?;
+        let of_user = if entity_type == "user" { names::user_defect(name) } else { None };
+        of_user.or_else(|| check_not_wildcard(entity_type, name).err())
+    })
+}
+
+/// Replaces each typed name in `entity` by the one that it selects among the `stored` quotas.
+fn select(mut entity: QuotaEntity, stored: &[Quota]) -> QuotaEntity {
+    for (entity_type, name) in entity.iter_mut().filter_map(|(key, name)| Some((key, name.as_mut()?))) {
+        let names = || stored.iter().filter_map(|quota| quota.entity.get(entity_type)?.as_deref());
+        let is_stored = |text: &str| names().any(|it| it == text);
+        if let Some(selected) = names::select([name.clone()], parse_name(entity_type, name), is_stored).pop() {
+            *name = selected;
+        }
+    }
+    entity
+}
+
 impl Entity {
     fn parts(self) -> QuotaEntity {
         let parts = [
@@ -118,19 +158,28 @@ pub(super) fn run(Family { command, client }: Family<QuotaCommand>) -> Outcome {
     let admin = client.connect()?;
     match command {
         QuotaCommand::List(entity) => {
-            let (parts, mut quotas) = (entity.parts(), admin.quotas()?);
+            let mut quotas = admin.quotas()?;
+            let parts = select(entity.parts(), &quotas);
             quotas.retain(|quota| parts.iter().all(|(entity_type, name)| quota.entity.get(entity_type) == Some(name)));
             client.print(
                 &quotas,
                 |quotas| if quotas.is_empty() { "No quota matches.".to_owned() } else { render(quotas) },
             );
+            for defect in quotas.iter().filter_map(defect) {
+                note(&format!("Warning: a quota has no effect, because {defect}."));
+            }
         }
         QuotaCommand::Set { entity, limits, dry_run } => {
             let [produce, consume] = [limits.produce, limits.consume].map(|rate| rate.map(|rate| rate as f64));
             let values =
                 [produce, consume, limits.request_percentage, limits.mutations, limits.connections.map(f64::from)];
             let limits = LIMITS.iter().zip(values).filter_map(|((_, key), value)| Some(((*key).to_owned(), value?)));
-            let quota = Quota { entity: entity.required()?, limits: limits.collect() };
+            let mut entity = entity.required()?;
+            for (entity_type, name) in entity.iter_mut().filter_map(|(key, name)| Some((key, name.as_mut()?))) {
+                let refused = |reason| Failure::usage(format!("The quota was not set: {reason}"));
+                *name = parse_name(entity_type, name).map_err(refused)?;
+            }
+            let quota = Quota { entity, limits: limits.collect() };
             admin.set_quota(&quota, dry_run)?;
             let summary = if dry_run { DRY_RUN } else { "Set the quota." };
             client.print(&json!({ "quota": quota, "dry_run": dry_run }), |_| {
@@ -139,11 +188,12 @@ pub(super) fn run(Family { command, client }: Family<QuotaCommand>) -> Outcome {
         }
         QuotaCommand::Delete { entity, only, confirm } => {
             let entity = entity.required()?;
+            let stored = admin.quotas()?;
+            let entity = select(entity, &stored);
             let is_selected = |key: &String| {
                 only.is_empty() || only.iter().any(|flag| LIMITS.contains(&(flag.as_str(), key.as_str())))
             };
-            let limits =
-                admin.quotas()?.into_iter().filter(|quota| quota.entity == entity).flat_map(|quota| quota.limits);
+            let limits = stored.into_iter().filter(|quota| quota.entity == entity).flat_map(|quota| quota.limits);
             let quota = Quota { limits: limits.filter(|(key, _)| is_selected(key)).collect(), entity };
             if quota.limits.is_empty() {
                 return Err("This quota does not exist. Run `corelog quota list` to see the quotas".into());
@@ -165,7 +215,8 @@ fn render(quotas: &[Quota]) -> String {
             Some(name) => format!("{entity_type} {name}"),
             None => format!("default {entity_type}"),
         });
-        let entity = parts.collect::<Vec<_>>().join(", ");
+        let mark = if defect(quota).is_some() { " (no effect)" } else { "" };
+        let entity = parts.collect::<Vec<_>>().join(", ") + mark;
         quota.limits.iter().map(move |(key, value)| {
             let flag = LIMITS.iter().find(|(_, known)| known == key).map_or(key.as_str(), |(flag, _)| flag);
             let value = match flag {

@@ -42,7 +42,8 @@ pub enum TopicCommand {
         #[arg(long)]
         all_configs: bool,
     },
-    /// Change a topic. Asks first if the change can delete records or moves replicas
+    /// Change a topic. Asks first if the change can delete records, moves replicas, or adds partitions to a
+    /// compacted topic
     Alter(AlterArgs),
     /// Delete topics with all their records
     Delete {
@@ -112,7 +113,7 @@ pub struct TrimArgs {
     /// The topic
     topic: String,
     /// Delete the records before this position: an offset, a time such as -7d or 2026-03-01, or latest for all
-    #[arg(long, value_name = "POSITION", allow_hyphen_values = true, value_parser = values::position)]
+    #[arg(long, value_name = "POSITION", allow_hyphen_values = true, value_parser = values::trim_position)]
     to: Position,
     /// Trim only these partitions [default: all]
     #[arg(long = "partition", short, value_name = "INDEX,...", value_delimiter = ',')]
@@ -237,15 +238,10 @@ fn shape(partitions: impl std::fmt::Display, replicas: impl std::fmt::Display) -
     format!("{}, {}", count(partitions, "partition"), count(replicas, "replica"))
 }
 
-/// Returns a config's value, followed by its meaning if it is a large duration or size.
-fn config_value(name: &str, value: Option<&str>) -> String {
-    // The largest value stands for no limit.
-    let meaning = match value.and_then(|value| value.parse::<i64>().ok()).filter(|number| *number < i64::MAX) {
-        Some(ms @ 1_000..) if name.ends_with(".ms") => output::duration(std::time::Duration::from_millis(ms as u64)),
-        Some(bytes @ 1_024..) if name.contains("bytes") => size(bytes),
-        _ => return or_dash(value.map(output::escape)),
-    };
-    format!("{} ({meaning})", or_dash(value))
+/// Returns a config's value, followed by its meaning if it is a duration, a size or a rate.
+pub(super) fn config_value(name: &str, value: Option<&str>) -> String {
+    let meaning = value.and_then(|value| values::config_meaning(name, value));
+    format!("{}{}", or_dash(value.map(output::escape)), meaning.map_or_default(|meaning| format!(" ({meaning})")))
 }
 
 /// Returns the lines of a diff for a planned change.
@@ -266,6 +262,10 @@ pub(super) fn render_change(change: &TopicChange) -> String {
     }));
     if change.configs.iter().any(|it| it.sets_relaxed() && it.old == it.new) {
         lines.push("    acks=all with followers will no longer wait for the flush.".to_owned());
+    }
+    if change.moves_compacted_keys {
+        lines
+            .push("    Most keys move to another partition, so compaction keeps their old values for ever.".to_owned());
     }
     lines.extend(change.may_delete_records.then(|| format!("    {}", deletion_warning(change.max_deleted_records))));
     lines.join("\n")
@@ -322,6 +322,11 @@ fn create(client: &ClientArgs, args: CreateArgs) -> Outcome {
             Some(change) if change.partitions < 0 || change.replicas < 0 => format!("Created topic {name}."),
             Some(change) => format!("Created topic {name} with {}.", shape(change.partitions, change.replicas)),
         });
+        if !dry_run {
+            let set = change.iter().flat_map(|it| &it.configs).map(|it| (&it.name, it.new.as_deref()));
+            let amounts = set.filter(|(name, new)| new.and_then(|new| values::config_meaning(name, new)).is_some());
+            lines.extend(amounts.map(|(name, new)| format!("    {name}: {}", config_value(name, new))));
+        }
         let is_relaxed = change.iter().flat_map(|it| &it.configs).any(ConfigChange::sets_relaxed);
         if is_relaxed && !configs.iter().any(|(key, _)| key == DURABILITY) && !dry_run {
             lines.push("It has durability=relaxed, from the cluster's default.topic.durability.".to_owned());
@@ -356,9 +361,13 @@ fn alter(client: &ClientArgs, args: AlterArgs) -> Outcome {
     note_ignored_changes(change.as_slice());
     if let Some(change) = &change {
         client.say(&render_change(change));
-        let confirm = ConfirmArgs { yes: confirm.yes || !change.may_delete_records, ..confirm };
-        let records = output::max_records(change.max_deleted_records);
-        if confirm.confirm(&format!("Change topic {topic}, which can delete {records}?"))? {
+        let is_harmless = !change.may_delete_records && !change.moves_compacted_keys;
+        let question = if change.may_delete_records {
+            format!("Change topic {topic}, which can delete {}?", output::max_records(change.max_deleted_records))
+        } else {
+            format!("Add partitions to the compacted topic {topic}? That cannot be undone.")
+        };
+        if (ConfirmArgs { yes: confirm.yes || is_harmless, ..confirm }).confirm(&question)? {
             admin.change_topic(change).map_err(|failed| Failure::unfinished(failed.is_partial, failed.error))?;
         }
     }
@@ -418,7 +427,9 @@ fn trim(client: &ClientArgs, TrimArgs { topic, to, partitions, confirm }: &TrimA
     let deleted = |it: &Trim| it.start_offset - it.old_start_offset;
     // Compaction and transaction markers leave offsets without records.
     let total = format!("up to {}", count(trims.iter().map(deleted).sum::<i64>(), "record"));
+    let position = to.describe();
     if !trims.is_empty() {
+        client.say(&format!("The records before {position}:"));
         let rows =
             trims.iter().map(|it| [it.partition.into(), it.old_start_offset, it.start_offset, deleted(it)].map(number));
         client.say(&table(["PARTITION", "OLD START", "NEW START", "DELETED"], rows));
@@ -433,8 +444,9 @@ fn trim(client: &ClientArgs, TrimArgs { topic, to, partitions, confirm }: &TrimA
             }
         }
     }
-    client.print(&json!({ "topic": topic, "partitions": trims, "dry_run": confirm.dry_run }), |_| match () {
-        () if trims.is_empty() => format!("Topic {topic} has no records before that position."),
+    let result = json!({ "topic": topic, "to": to.to_string(), "partitions": trims, "dry_run": confirm.dry_run });
+    client.print(&result, |_| match () {
+        () if trims.is_empty() => format!("Topic {topic} has no records before {position}."),
         () if confirm.dry_run => DRY_RUN.to_owned(),
         () => format!("Deleted {total}."),
     });

@@ -30,7 +30,7 @@ fn configs_are_set_for_all_nodes_or_one_and_show_their_source() {
     await_config(&cli, name, &unchanged);
     assert_eq!(
         cli.ok("cluster config set log.retention.ms=1d --dry-run"),
-        "Would set log.retention.ms=86400000 for all nodes.\n"
+        "Would set log.retention.ms=86400000 (1 d) for all nodes.\n"
     );
     cli.fails(
         "cluster config set log.retention.ms=6m",

@@ -264,6 +264,24 @@ fn fake_registry(
 }
 
 #[test]
+fn an_import_asks_before_it_replaces_a_level() {
+    let source = Node::start("schema-levels-source");
+    let target = Node::start("schema-levels-target");
+    let import = format!("schema import --from {}", source.url);
+    source.register("orders", &record("a"));
+    for scope in ["", "orders"] {
+        source.cli.ok(&format!("schema config {scope} --level NONE"));
+        // The default level counts too, once it has been set.
+        target.cli.ok(&format!("schema config {scope} --level BACKWARD"));
+        let refused = target.cli.run(&import).expect_status(2);
+        assert!(refused.stdout.contains("BACKWARD -> NONE") && refused.stderr.contains("--yes"), "{refused:?}");
+        assert!(target.cli.ok(&format!("schema config {scope}")).contains("BACKWARD"));
+        target.cli.ok(&format!("{import} --yes"));
+        assert!(target.cli.ok(&format!("schema config {scope}")).contains("NONE"));
+    }
+}
+
+#[test]
 fn an_import_reports_what_it_cannot_copy_and_only_reads_the_source() {
     let versions = [
         (

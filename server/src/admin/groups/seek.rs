@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::{GroupDescription, GroupKind, GroupPartition};
-use crate::admin::offsets::OffsetSpec;
+use crate::admin::offsets::{LogRanges, OffsetSpec, Position, check_not_a_time};
 use crate::admin::{AdminClient, AdminError, AdminResult, ErrorKind, TopicPartition};
 
 /// The position to which a group is moved in each partition.
@@ -18,6 +18,34 @@ pub(crate) enum SeekTarget {
     /// The committed offset plus this number.
     Shift(i64),
     Offset(i64),
+}
+
+impl SeekTarget {
+    /// Returns the target in a form that the parser reads back, and in words.
+    fn understood(self) -> UnderstoodTarget {
+        let position = match self {
+            SeekTarget::Earliest => Position::Earliest,
+            SeekTarget::Latest => Position::Latest,
+            SeekTarget::Time(ms) => Position::Time(ms),
+            SeekTarget::Offset(offset) => Position::Offset(offset),
+            SeekTarget::Shift(by) => {
+                let side = if by < 0 { "before" } else { "after" };
+                let description = format!("{} {side} the committed one", units::count(by.unsigned_abs(), "offset"));
+                return UnderstoodTarget { text: format!("{by:+}"), description };
+            }
+        };
+        UnderstoodTarget { text: position.to_string(), description: position.describe() }
+    }
+}
+
+/// The target of a seek, as it was understood.
+#[derive(Debug, Clone, Serialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub(crate) struct UnderstoodTarget {
+    /// A form that means the same at any time and in any zone, such as `2026-03-01T12:00:00Z`.
+    pub text: String,
+    /// Such as `offset 1,200` or `2026-03-01T12:00:00Z (7 d ago)`.
+    pub description: String,
 }
 
 /// Some partitions of a topic, or all of them if `partitions` is empty.
@@ -37,6 +65,8 @@ pub(crate) struct OffsetPlan {
     pub creates_group: bool,
     /// Why the plan cannot be applied now.
     pub conflict: Option<AdminError>,
+    /// Null if the offsets come from another group.
+    pub to: Option<UnderstoodTarget>,
     /// Sorted by topic and partition.
     pub changes: Vec<OffsetChange>,
 }
@@ -65,7 +95,7 @@ impl OffsetPlan {
         changes: Vec<OffsetChange>,
     ) -> OffsetPlan {
         let (kind, conflict) = group.map_or((new_kind, None), |group| (group.kind, group.check_stopped().err()));
-        OffsetPlan { group: name.to_owned(), kind, creates_group: group.is_none(), conflict, changes }
+        OffsetPlan { group: name.to_owned(), kind, creates_group: group.is_none(), conflict, to: None, changes }
     }
 }
 
@@ -92,6 +122,9 @@ impl AdminClient {
         }
         let starts = self.every_offset(ids.iter().cloned(), OffsetSpec::Earliest)?;
         let ends = self.every_offset(ids.iter().cloned(), OffsetSpec::Latest)?;
+        if let SeekTarget::Offset(offset) | SeekTarget::Shift(offset) = to {
+            check_not_a_time(offset, ends.values().copied())?;
+        }
         let by_time = match to {
             SeekTarget::Time(ms) => self.every_offset(ids.iter().cloned(), OffsetSpec::Timestamp(ms))?,
             _ => BTreeMap::new(),
@@ -109,8 +142,15 @@ impl AdminClient {
             let (new, TopicPartition { topic, partition }) = (wanted.min(end).max(start), id);
             Ok(OffsetChange { topic, partition, old, new, end, is_clamped: new != wanted, metadata: String::new() })
         };
-        let changes = ids.into_iter().map(change).collect::<AdminResult<_>>()?;
-        Ok(OffsetPlan::new(name, group.as_ref(), GroupKind::Classic, changes))
+        let changes: Vec<_> = ids.into_iter().map(change).collect::<AdminResult<_>>()?;
+        if let SeekTarget::Time(_) = to {
+            let passed = starts.iter().zip(&changes).map(|((id, start), change)| (id.clone(), *start..change.new));
+            self.check_ages(LogRanges::from_iter(passed))?;
+        }
+        Ok(OffsetPlan {
+            to: Some(to.understood()),
+            ..OffsetPlan::new(name, group.as_ref(), GroupKind::Classic, changes)
+        })
     }
 
     /// Plans to give the group `to` the offsets that `from` has in `topics`, or in all topics if there are none.

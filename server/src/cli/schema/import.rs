@@ -20,7 +20,7 @@ use self::plan::{Plan, Step};
 use self::source::Snapshot;
 use super::api::Reader;
 use super::unusable::{self, Unusable};
-use crate::cli::args::ClientArgs;
+use crate::cli::args::{ClientArgs, ConfirmArgs};
 use crate::cli::interrupt::Interrupt;
 use crate::cli::outcome::{Failure, Outcome, health};
 use crate::cli::output::{DRY_RUN, count, listing, note};
@@ -40,9 +40,8 @@ pub(super) struct ImportArgs {
     /// PEM file with the CA of that registry's certificate [default: the system's CAs]
     #[arg(long, value_name = "FILE")]
     from_ca: Option<PathBuf>,
-    /// Show the effect and the conflicts, but change nothing
-    #[arg(long)]
-    dry_run: bool,
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 }
 
 /// The result of the command. In a dry run or after a conflict, the numbers of changes are the planned ones.
@@ -121,10 +120,15 @@ pub(super) fn run(client: &ClientArgs, target: &RegistryClient, args: &ImportArg
         conflicts: plan.conflicts,
         problems: [snapshot.problems.clone(), plan.problems].concat(),
         unusable,
-        dry_run: args.dry_run,
+        dry_run: args.confirm.dry_run,
         ..Report::default()
     };
-    if args.dry_run || !report.conflicts.is_empty() {
+    if report.conflicts.is_empty() && !plan.replaced_levels.is_empty() {
+        client.say(listing("Compatibility levels to replace", &plan.replaced_levels).trim_start());
+        let levels = count(plan.replaced_levels.len(), "compatibility level");
+        args.confirm.confirm(&format!("Import, and replace {levels} that this registry has set?"))?;
+    }
+    if report.dry_run || !report.conflicts.is_empty() {
         plan.steps.iter().for_each(|step| report.add(step));
         let configs = plan.steps.iter().filter(|step| matches!(step, Step::Configure(..))).map(Step::to_string);
         if report.conflicts.is_empty() {

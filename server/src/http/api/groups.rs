@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::call::Call;
 use super::endpoint::NoQuery;
 use super::paging::{Limit, Page, PageQuery, SearchQuery};
+use super::parameters;
 use crate::admin::groups::seek::{OffsetPlan, TopicSelection};
 use crate::admin::groups::{GroupMember, GroupPartition, GroupSummary, LagTrend};
 use crate::admin::{TopicPartition, values};
@@ -96,6 +97,8 @@ pub(super) struct SeekQuery {
     /// `earliest`, `latest`, an offset, a shift such as `+100` or `-100`, or a time such as `-15m` or
     /// `2026-03-01T12:00:00Z`.
     to: String,
+    /// The time zone of a time without an offset, such as `Europe/Berlin`. The default is UTC.
+    zone: Option<String>,
     /// The default is all topics in which the group has offsets. With a topic, the group need not exist.
     topic: Option<String>,
     /// Partition indexes of `topic`, separated by commas. The default is all.
@@ -103,7 +106,8 @@ pub(super) struct SeekQuery {
 }
 
 pub(super) fn preview(call: &Call, query: SeekQuery, (): ()) -> ApiResult<OffsetPlan> {
-    let to = values::seek_target(&query.to).map_err(|reason| Problem::invalid(format!("to is invalid: {reason}")))?;
+    let zone = parameters::zone(query.zone.as_deref())?;
+    let to = values::seek_target(&query.to, &zone).map_err(parameters::invalid("to"))?;
     let partitions = query.partitions.iter().flat_map(|list| list.split(',')).map(|index| index.trim().parse().ok());
     let partitions = partitions.collect::<Option<Vec<_>>>().filter(|it| it.is_empty() || query.topic.is_some());
     let partitions = partitions.ok_or_else(|| Problem::invalid("partitions needs a topic, and indexes such as 0,3"))?;

@@ -18,6 +18,7 @@ mod mirrors;
 mod openapi;
 mod operations;
 mod paging;
+mod parameters;
 mod records;
 mod security;
 pub(crate) mod service;

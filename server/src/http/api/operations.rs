@@ -2,12 +2,13 @@
 
 use std::cmp::Reverse;
 
-use engine_control::controller::operations::api::{self, Goal, OperationState, OperationStatus};
+use engine_control::controller::operations::api::{Goal, OperationState, OperationStatus};
 use serde::{Deserialize, Serialize};
 
 use super::call::Call;
 use super::endpoint::NoQuery;
 use super::paging::{Page, PageQuery};
+use super::parameters::{self, Rate};
 use crate::http::problem::ApiResult;
 
 /// An operation that the controller runs.
@@ -83,6 +84,8 @@ pub(super) struct Plan {
     bytes: u64,
     /// The number of partitions that only get another leader.
     leader_changes: u64,
+    /// The bytes per second at which each node will send and receive moving replicas, or 0 for no limit.
+    throttle: u64,
     /// The time that the busiest node needs at the throttle. Null without a throttle.
     estimated_seconds: Option<u64>,
     /// True if a decommission removes a voter of the metadata quorum.
@@ -109,15 +112,22 @@ pub(super) struct Start {
     dry_run: bool,
     /// The bytes per second at which each node sends and receives moving replicas, or 0 for no limit. The default is the
     /// cluster's.
-    throttle: Option<u64>,
+    throttle: Option<Rate>,
 }
 
 fn start(call: &Call, goal: &Goal, Start { dry_run, throttle }: Start) -> ApiResult<StartedOperation> {
-    let api::Plan {
-        move_count, bytes, leader_changes, estimated_seconds, removes_vote, vote_goes_to, warnings, ..
-    } = call.admin().plan_operation(goal, throttle)?;
-    let plan =
-        Plan { moves: move_count, bytes, leader_changes, estimated_seconds, removes_vote, vote_goes_to, warnings };
+    let throttle = throttle.map(Rate::bytes_per_second).transpose().map_err(parameters::invalid("throttle"))?;
+    let plan = call.admin().plan_operation(goal, throttle)?;
+    let plan = Plan {
+        moves: plan.move_count,
+        bytes: plan.bytes,
+        leader_changes: plan.leader_changes,
+        throttle: plan.throttle,
+        estimated_seconds: plan.estimated_seconds,
+        removes_vote: plan.removes_vote,
+        vote_goes_to: plan.vote_goes_to,
+        warnings: plan.warnings,
+    };
     let started = (!dry_run).then(|| call.admin().start_operation(goal, throttle)).transpose()?;
     Ok(StartedOperation { plan, operation: started.map(|started| started.operation.into()) })
 }
@@ -150,7 +160,7 @@ pub(super) struct SetReplicas {
     dry_run: bool,
     /// The bytes per second at which each node sends and receives moving replicas, or 0 for no limit. The default is the
     /// cluster's.
-    throttle: Option<u64>,
+    throttle: Option<Rate>,
 }
 
 pub(super) fn set_replicas(call: &Call, _: NoQuery, body: SetReplicas) -> ApiResult<StartedOperation> {

@@ -5,21 +5,25 @@ use serde::Deserialize;
 use super::call::Call;
 use super::endpoint::NoQuery;
 use super::paging::{Page, PageQuery, SearchQuery};
-use crate::admin::acls::{Acl, OPERATIONS, PERMISSIONS, RESOURCE_TYPES};
+use super::parameters;
+use crate::admin::acls::{Acl, ListedAcl, OPERATIONS, PERMISSIONS, RESOURCE_TYPES};
 use crate::admin::quotas::Quota;
 use crate::admin::users::{MECHANISMS, User};
+use crate::admin::values::names;
 use crate::http::problem::{ApiResult, Problem};
 
 const MAX_PASSWORD_BYTES: usize = 1 << 10;
 /// The name of the only resource of the type `cluster`.
 const CLUSTER_NAME: &str = "kafka-cluster";
 
-pub(super) fn acls(call: &Call, query: SearchQuery, (): ()) -> ApiResult<Page<Acl>> {
+pub(super) fn acls(call: &Call, query: SearchQuery, (): ()) -> ApiResult<Page<ListedAcl>> {
     let acls = call.admin().acls()?.into_iter().filter(|acl| query.matches(&[&acl.principal, &acl.name])).collect();
-    query.page().select(acls, |acl: &Acl| {
+    let mut page = query.page().select(acls, |acl: &Acl| {
         [&*acl.principal, acl.resource_type, &acl.name, acl.pattern, acl.operation, acl.permission, &acl.host]
             .map(str::to_owned)
-    })
+    })?;
+    let listed = std::mem::take(&mut page.items).into_iter().map(ListedAcl::from);
+    Ok(page.with_items(listed.collect(), []))
 }
 
 /// One rule of the authorizer.
@@ -27,11 +31,12 @@ pub(super) fn acls(call: &Call, query: SearchQuery, (): ()) -> ApiResult<Page<Ac
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub(super) struct AclFields {
-    /// Such as `User:app`, or `User:*` for all users.
+    /// Such as `User:app`, or `User:*` for all users. A new ACL also takes `app`. A deletion needs all texts as stored.
     principal: String,
     #[cfg_attr(test, schemars(extend("enum" = RESOURCE_TYPES)))]
     resource_type: String,
-    /// The resource's name or its prefix. The literal name `*` stands for all resources of the type. The cluster needs none.
+    /// The resource's name or its prefix. The literal name `*` stands for all resources of the type. The cluster needs
+    /// none. A new ACL can have several topics, separated by commas.
     name: Option<String>,
     /// `literal` (the default) or `prefixed`.
     pattern: Option<String>,
@@ -39,7 +44,7 @@ pub(super) struct AclFields {
     operation: String,
     /// `allow` (the default) or `deny`.
     permission: Option<String>,
-    /// The client's IP address. The default is `*`.
+    /// The client's IP address, or a range such as `10.0.0.0/8`. The default is `*`.
     host: Option<String>,
 }
 
@@ -72,7 +77,14 @@ pub(super) struct NewAcls {
 }
 
 pub(super) fn create_acls(call: &Call, _: NoQuery, body: NewAcls) -> ApiResult<()> {
-    let acls: Vec<_> = body.acls.into_iter().map(AclFields::into_acl).collect::<ApiResult<_>>()?;
+    let mut acls = Vec::new();
+    for fields in body.acls {
+        let typed = fields.into_acl()?;
+        // Each name in a list of topics gets a copy of the other fields.
+        let bytes = 2 * size_of::<Acl>() + typed.principal.len() + typed.host.len();
+        call.admin().reserve(typed.name.matches(',').count().saturating_mul(bytes))?;
+        acls.extend(typed.understood().map_err(parameters::invalid("The ACL"))?);
+    }
     if acls.is_empty() {
         return Err(Problem::invalid("The request needs at least one ACL"));
     }
@@ -97,7 +109,8 @@ pub(super) struct NewPassword {
 }
 
 pub(super) fn set_user(call: &Call, _: NoQuery, NewPassword { password }: NewPassword) -> ApiResult<User> {
-    let user = User { name: call.name("user").to_owned(), mechanisms: MECHANISMS.into() };
+    let name = names::account(call.name("user"), |name| call.admin().user(name).is_ok());
+    let user = User { name: name.map_err(parameters::invalid("The name"))?, mechanisms: MECHANISMS.into() };
     if password.is_empty() || password.len() > MAX_PASSWORD_BYTES {
         return Err(Problem::invalid(format!("The password must have 1 to {MAX_PASSWORD_BYTES} bytes")));
     }

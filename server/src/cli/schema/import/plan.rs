@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Map, Value};
 
-use super::source::{Snapshot, Version, check_interrupt};
+use super::source::{COPIED_CONFIGS, Snapshot, Version, check_interrupt};
 use crate::cli::interrupt::Interrupt;
 use crate::cli::output::{or_dash, progress};
 use crate::cli::schema::api::{Reader, RegistryResult, Schema, optional, subject_path};
@@ -58,6 +58,8 @@ pub(super) struct Plan<'a> {
     pub conflicts: Vec<String>,
     /// The other differences that no step removes.
     pub problems: Vec<String>,
+    /// The compatibility levels that were set in the target, and that a step changes.
+    pub replaced_levels: Vec<String>,
     /// The number of the source's ids that name the same schema in the target.
     pub verified_ids: usize,
 }
@@ -130,12 +132,22 @@ impl<'a> Plan<'a> {
             let is_default = |value: &Value| subject.is_none() && *value == Value::Bool(false);
             if config.iter().any(|(name, value)| here.get(name).map_or(!is_default(value), |it| it != value)) {
                 plan.steps.push(Step::Configure(subject.as_deref(), config));
+                let own = if subject.is_some() { here } else { reader.get("/config?withoutDefaults=true")? };
+                plan.replaced_levels.extend(replaced_level(subject.as_deref(), &own, config));
             }
         }
         bar.finish_and_clear();
         plan.verified_ids = verified.len();
         Ok(plan)
     }
+}
+
+/// Describes the change of the compatibility level from the config `old` to `new`, if both have one and they differ.
+fn replaced_level(subject: Option<&str>, old: &Map<String, Value>, new: &Map<String, Value>) -> Option<String> {
+    let [old, new] = [old, new].map(|config| config.get(COPIED_CONFIGS[0]).and_then(Value::as_str));
+    let (old, new) = old.zip(new).filter(|(old, new)| old != new)?;
+    let scope = subject.map_or("the global level".to_owned(), |subject| format!("subject {subject}"));
+    Some(format!("{scope}: {old} -> {new}"))
 }
 
 /// Returns true if `found`, which has the id of `version` in the target, is the schema of `version`.

@@ -1,0 +1,176 @@
+//! Parsers for the users, resources and hosts that an operator types into ACLs, quotas and accounts.
+//!
+//! Each parser returns the evident meaning, or refuses text that would match nothing. Stored text can come from any
+//! Kafka client, so the commands that list and delete select it with [`select`].
+
+use engine_metadata::acls::Host;
+
+const USER_TYPE: &str = "User";
+const WILDCARD: &str = "*";
+
+/// Parses a user such as `app`, `User:app` or `CN=app,OU=x` into its name. `*` stays as it is.
+///
+/// After `User:`, a name may also have a form that is refused without it.
+pub(crate) fn user(text: &str) -> Result<String, String> {
+    let text = text.trim();
+    let typed = text.split_once(':');
+    let explicit = typed.filter(|(kind, _)| kind.eq_ignore_ascii_case(USER_TYPE)).map(|(_, name)| name.trim_start());
+    let name = explicit.unwrap_or(text);
+    let is_distinguished = begins_with_attribute(name);
+    if name.is_empty() {
+        return Err("the user's name is empty".to_owned());
+    }
+    if name != WILDCARD && name.ends_with('*') && !is_distinguished {
+        return Err(format!("the user {name:?} is no pattern; name one user, or * for all users"));
+    }
+    if explicit.is_none() {
+        let literally = format!("For a user with exactly this name, write User:{name}");
+        if let Some((kind, _)) = typed.filter(|(kind, _)| is_principal_type(kind)) {
+            return Err(format!("{name:?} has the type {kind}, but every client has the type User. {literally}"));
+        }
+        if name.contains(',') && !is_distinguished {
+            return Err(format!("{name:?} looks like several users; give each separately. {literally}"));
+        }
+    }
+    Ok(if is_distinguished { without_spaces_between_attributes(name) } else { name.to_owned() })
+}
+
+/// Like [`user`], but returns a principal such as `User:app`.
+pub(crate) fn principal(text: &str) -> Result<String, String> {
+    Ok(format!("{USER_TYPE}:{}", user(text)?))
+}
+
+/// Parses the name of a SCRAM user whose password is set. A user that `exists` keeps its name, whatever its form.
+pub(crate) fn account(text: &str, exists: impl FnOnce(&str) -> bool) -> Result<String, String> {
+    let meant = user(text);
+    if meant.as_deref() != Ok(text) && exists(text) { Ok(text.to_owned()) } else { meant }
+}
+
+/// Returns true for a word such as `Group`, but not for the start of `system:serviceaccount:a` or `spiffe://a`.
+fn is_principal_type(word: &str) -> bool {
+    let is_capitalized = word.starts_with(char::is_uppercase) && word.chars().all(char::is_alphabetic);
+    is_capitalized || ["group", "role"].contains(&word)
+}
+
+/// Returns true if `text` begins like `CN=`.
+fn begins_with_attribute(text: &str) -> bool {
+    text.split_once('=').is_some_and(|(key, _)| !key.is_empty() && key.chars().all(|c| c.is_ascii_alphanumeric()))
+}
+
+/// Turns `CN=app, OU=x`, as certificate tools print it, into `CN=app,OU=x`, as a broker names that client.
+fn without_spaces_between_attributes(name: &str) -> String {
+    let mut joined = String::new();
+    for part in name.split_inclusive(',') {
+        let is_attribute = !joined.ends_with("\\,") && begins_with_attribute(part.trim_start());
+        joined += if is_attribute { part.trim_start() } else { part };
+    }
+    joined
+}
+
+/// Returns the reason why a stored user name, without its `User:`, is not that of the client that was evidently meant.
+pub(crate) fn user_defect(name: &str) -> Option<String> {
+    let has_type = name.split_once(':').is_some_and(|(kind, _)| is_principal_type(kind) || kind == "user");
+    match user(&format!("{USER_TYPE}:{name}")) {
+        Err(reason) => Some(reason),
+        Ok(_) if has_type => Some(format!("the user's name {name:?} begins with a type")),
+        Ok(meant) if meant != name => Some(format!("the user's name {name:?} has stray spaces")),
+        Ok(_) => None,
+    }
+}
+
+/// Parses the names or prefixes of resources of the type `kind`. Only topics can be a list with commas.
+///
+/// The characters of a topic's name are not checked, because the ACLs of topics also cover the subjects of schemas.
+pub(crate) fn resources(kind: &str, text: &str, is_prefix: bool) -> Result<Vec<String>, String> {
+    let is_topic = kind == "topic";
+    let parse = |name: &str| match name.trim() {
+        "" => Err(format!("a {kind} has an empty name")),
+        WILDCARD if is_prefix => Err(format!("no {kind} has the prefix *; for all of them, use * as a literal name")),
+        WILDCARD => Ok(WILDCARD.to_owned()),
+        name if name.ends_with('*') || is_topic && name.contains('*') => {
+            Err(format!("the {kind} {name:?} is no pattern; give the start of the names as a prefix, without *"))
+        }
+        name if is_topic && name.contains(|c: char| c.is_whitespace() || c == ';') => {
+            Err(format!("{name:?} is no topic's name; separate several topics with commas"))
+        }
+        name => Ok(name.to_owned()),
+    };
+    text.split(|c| is_topic && c == ',').map(parse).collect()
+}
+
+/// Returns the reason why a stored name or prefix does not match the resources that were evidently meant.
+pub(crate) fn resource_defect(kind: &str, name: &str, is_prefix: bool) -> Option<String> {
+    match resources(kind, name, is_prefix).as_deref() {
+        Err(reason) => Some(reason.clone()),
+        Ok([meant]) if meant == name => None,
+        Ok([_]) => Some(format!("the {kind} {name:?} has stray spaces")),
+        Ok(_) => Some(format!("{name:?} is one name, not a list")),
+    }
+}
+
+/// Parses the host of an ACL that allows or denies.
+pub(crate) fn host(text: &str, is_denial: bool) -> Result<String, String> {
+    let text = text.trim();
+    match Host::parse(text) {
+        Host::MalformedRange | Host::Other => {
+            Err(format!("the host {text:?} must be an IP address such as 127.0.0.1, a range such as 10.0.0.0/8, or *"))
+        }
+        Host::Zoned(address) if !is_denial => Err(format!("a client's address has no zone; write {address}")),
+        _ => Ok(text.to_owned()),
+    }
+}
+
+/// Returns the stored texts that a typed one selects: the `exact` forms for which `is_stored` holds, and otherwise the
+/// `meant` ones. Deleting the mistyped rule for `a,b` thus keeps the rules for `a` and `b`.
+pub(crate) fn select(
+    exact: impl IntoIterator<Item = String>,
+    meant: impl IntoIterator<Item = String>,
+    is_stored: impl Fn(&str) -> bool,
+) -> Vec<String> {
+    let found = Vec::from_iter(exact.into_iter().filter(|it| is_stored(it)));
+    if found.is_empty() { meant.into_iter().collect() } else { found }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_user_has_its_evident_name() {
+        for (text, name) in [
+            ("app ", "app"),
+            ("user:app", "app"),
+            (" USER: app", "app"),
+            ("User:*", "*"),
+            ("User:Group:x", "Group:x"),
+            ("CN=app,OU=x", "CN=app,OU=x"),
+            ("CN=*.a, OU=b\\, c=d, O=e f", "CN=*.a,OU=b\\, c=d,O=e f"),
+            ("system:serviceaccount:a", "system:serviceaccount:a"),
+            ("spiffe://a/b", "spiffe://a/b"),
+        ] {
+            assert_eq!(user(text).as_deref(), Ok(name), "{text}");
+        }
+        for text in ["", "User: ", "Group:x", "role:x", "a,b", "app-*"] {
+            assert!(user(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_topics_split_at_commas() {
+        assert_eq!(resources("topic", "a, common/b.proto", false).unwrap(), ["a", "common/b.proto"]);
+        assert_eq!(resources("group", " a,b c", true).unwrap(), ["a,b c"]);
+        for (text, is_prefix) in
+            [("*", true), ("a*", false), ("a.*", true), ("*-a", false), ("a b", false), ("a,", true)]
+        {
+            assert!(resources("topic", text, is_prefix).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn stored_text_has_a_defect_only_if_it_differs_from_its_meaning() {
+        assert!(["user:a", "Group:x", "a ", "CN=a, O=b"].into_iter().all(|it| user_defect(it).is_some()));
+        assert!(["a", "*", "a,b", "CN=a,O=b"].into_iter().all(|it| user_defect(it).is_none()));
+        let has_defect = |name| resource_defect("topic", name, false).is_some();
+        assert_eq!(["a,b", "a ", "a*", "a", "*"].map(has_defect), [true, true, true, false, false]);
+    }
+}

@@ -35,7 +35,7 @@ fn configs_are_set_for_all_nodes_or_one_and_show_their_source() {
     cli.fails(
         "cluster config set log.retention.ms=6m",
         2,
-        "from 5000000 to 360000 for all nodes? This can delete records",
+        "from 5000000 (1 h 23 min) to 360000 (6 min) for all nodes? This can delete records",
     );
     for words in ["set log.retention.bytes=1GiB", "set log.cleanup.policy=compact", "delete log.retention.ms"] {
         cli.fails(&format!("cluster config {words}"), 2, "This can delete records");

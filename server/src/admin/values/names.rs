@@ -23,9 +23,12 @@ pub(crate) fn user(text: &str) -> Result<String, String> {
     if name != WILDCARD && name.ends_with('*') && !is_distinguished {
         return Err(format!("the user {name:?} is no pattern; name one user, or * for all users"));
     }
+    if let Some((kind, _)) = name.split_once(':').filter(|(kind, _)| is_known_type(kind)) {
+        return Err(format!("the user {name:?} begins with the type {kind}, but a client is known only by its name"));
+    }
     if explicit.is_none() {
         let literally = format!("For a user with exactly this name, write User:{name}");
-        if let Some((kind, _)) = typed.filter(|(kind, _)| is_principal_type(kind)) {
+        if let Some((kind, _)) = typed.filter(|(kind, _)| is_like_type(kind)) {
             return Err(format!("{name:?} has the type {kind}, but every client has the type User. {literally}"));
         }
         if name.contains(',') && !is_distinguished {
@@ -46,10 +49,13 @@ pub(crate) fn account(text: &str, exists: impl FnOnce(&str) -> bool) -> Result<S
     if meant.as_deref() != Ok(text) && exists(text) { Ok(text.to_owned()) } else { meant }
 }
 
-/// Returns true for a word such as `Group`, but not for the start of `system:serviceaccount:a` or `spiffe://a`.
-fn is_principal_type(word: &str) -> bool {
-    let is_capitalized = word.starts_with(char::is_uppercase) && word.chars().all(char::is_alphabetic);
-    is_capitalized || ["group", "role"].contains(&word)
+fn is_known_type(word: &str) -> bool {
+    [USER_TYPE, "Group", "Role"].into_iter().any(|kind| kind.eq_ignore_ascii_case(word))
+}
+
+/// Returns true for a word such as `Team`, but not for the start of `system:serviceaccount:a` or `spiffe://a`.
+fn is_like_type(word: &str) -> bool {
+    word.starts_with(char::is_uppercase) && word.chars().all(char::is_alphabetic)
 }
 
 /// Returns true if `text` begins like `CN=`.
@@ -69,10 +75,8 @@ fn without_spaces_between_attributes(name: &str) -> String {
 
 /// Returns the reason why a stored user name, without its `User:`, is not that of the client that was evidently meant.
 pub(crate) fn user_defect(name: &str) -> Option<String> {
-    let has_type = name.split_once(':').is_some_and(|(kind, _)| is_principal_type(kind) || kind == "user");
     match user(&format!("{USER_TYPE}:{name}")) {
         Err(reason) => Some(reason),
-        Ok(_) if has_type => Some(format!("the user's name {name:?} begins with a type")),
         Ok(meant) if meant != name => Some(format!("the user's name {name:?} has stray spaces")),
         Ok(_) => None,
     }
@@ -142,7 +146,7 @@ mod tests {
             ("user:app", "app"),
             (" USER: app", "app"),
             ("User:*", "*"),
-            ("User:Group:x", "Group:x"),
+            ("User:Team:x", "Team:x"),
             ("CN=app,OU=x", "CN=app,OU=x"),
             ("CN=*.a, OU=b\\, c=d, O=e f", "CN=*.a,OU=b\\, c=d,O=e f"),
             ("system:serviceaccount:a", "system:serviceaccount:a"),
@@ -150,7 +154,7 @@ mod tests {
         ] {
             assert_eq!(user(text).as_deref(), Ok(name), "{text}");
         }
-        for text in ["", "User: ", "Group:x", "role:x", "a,b", "app-*"] {
+        for text in ["", "User: ", "User:Group:x", "Team:x", "role:x", "a,b", "app-*"] {
             assert!(user(text).is_err(), "{text}");
         }
     }

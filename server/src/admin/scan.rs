@@ -9,74 +9,31 @@
 //!
 //! Invariant: the pages of a scan contain each matching record exactly once, and in offset order within its partition.
 
+mod cursor;
+mod newest;
+
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use serde::{Deserialize, Serialize};
-
+use self::cursor::MAX_PARTITIONS;
+pub(crate) use self::cursor::ScanCursor;
 use super::client::AdminClient;
 use super::clock::{now, sleep};
 use super::decoding::{RecordDecoder, Undecoded, decode_page};
-use super::error::{AdminError, AdminResult, ErrorKind};
+use super::error::AdminResult;
 use super::metadata::TopicPartition;
-use super::offsets::Position;
 use super::reader::{Polled, ReadOptions, RecordReader};
 use super::records::Record;
 
-/// The partitions that one cursor covers.
-pub(crate) const MAX_PARTITIONS: usize = 128;
 /// A page ends after this time, even if it is empty.
 const PAGE_TIME: Duration = Duration::from_millis(600);
 /// A page has at most this many bytes of records, or one record.
 const PAGE_BYTES: usize = 1 << 20;
 /// The memory for the records of one poll. The brokers send a quarter of that.
 const POLL_BYTES: usize = 1 << 20;
-/// The offsets, over all partitions, among which the newest records are looked for.
-const NEWEST_OFFSETS: usize = 2_000;
-/// The fewest such offsets in each partition. The last one may be a transaction marker.
-const MIN_NEWEST_OFFSETS: usize = 2;
-
-/// The position of a scan between two pages.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ScanCursor {
-    topic_id: String,
-    /// The partition, first offset and end offset of each range that remains.
-    ranges: Vec<(i32, i64, i64)>,
-    /// The first partition that the scan has not begun.
-    next_partition: Option<i32>,
-}
-
-impl ScanCursor {
-    /// Returns the position of `reader`, which must read at most [`MAX_PARTITIONS`] partitions.
-    pub(crate) fn of(reader: &RecordReader<'_>) -> ScanCursor {
-        let ranges = reader.remaining().map(|(key, range)| (key.partition, range.start, range.end)).collect();
-        ScanCursor { topic_id: reader.topic().id.to_string(), ranges, next_partition: None }
-    }
-
-    /// Returns a reader that continues at this position.
-    pub(crate) fn resume<'a>(
-        &self,
-        admin: &'a AdminClient,
-        topic: &str,
-        options: ReadOptions,
-    ) -> AdminResult<RecordReader<'a>> {
-        let topic = admin.topic(topic)?;
-        if topic.id.to_string() != self.topic_id {
-            let message = format!("The cursor belongs to another topic, or to an earlier one named {}", topic.name);
-            return Err(AdminError::new(ErrorKind::Conflict, message));
-        }
-        if self.ranges.len() > MAX_PARTITIONS || self.ranges.iter().any(|(_, start, end)| *start < 0 || end < start) {
-            return Err(AdminError::invalid("The cursor is invalid"));
-        }
-        RecordReader::resume(
-            admin,
-            topic,
-            options,
-            self.ranges.iter().map(|(index, start, end)| (*index, *start..*end)),
-        )
-    }
-}
+const UNORDERED: &str =
+    "Not all partitions were read in time, so some records are on a later page than their timestamps suggest.";
 
 /// The limits of a page that the caller chooses.
 #[derive(Debug, Clone, Copy)]
@@ -231,6 +188,9 @@ impl AdminClient {
                 }
                 let next_partition = options.partitions.get(MAX_PARTITIONS).copied();
                 options.partitions.truncate(MAX_PARTITIONS);
+                pacer.warnings.extend(next_partition.map(|next| {
+                    format!("The records of the partitions from {next} on follow all records of the lower partitions.")
+                }));
                 (RecordReader::of_topics(self, vec![topic], options)?, next_partition)
             }
         };
@@ -246,15 +206,20 @@ impl AdminClient {
                 break;
             }
         }
-        let mut records = merge.selection.records.into_values().collect();
+        let mut records = Vec::from_iter(merge.selection.records.into_values());
+        // A search continues on later pages as a rule.
+        if !reader.is_finished() && before.len() > 1 && !records.is_empty() && pacer.bytes_per_s.is_none() {
+            pacer.warnings.push(UNORDERED.to_owned());
+        }
         for displaced in self.decode_page(decoder.as_deref(), &mut records)?.iter().rev() {
             let (_, partition, offset) = position_of(displaced);
             merge.stops.insert(partition, offset);
             reader.stop(&TopicPartition::new(topic, partition));
         }
-        let mut cursor = ScanCursor { next_partition, ..ScanCursor::of(&reader) };
-        cursor.ranges.extend(merge.stops.iter().map(|(partition, start)| (*partition, *start, before[partition].end)));
-        let remaining = offsets_in(cursor.ranges.iter().map(|(_, start, end)| *start..*end));
+        let mut cursor = ScanCursor::of(&reader);
+        cursor.next_partition = next_partition;
+        cursor.ranges.extend(merge.stops.iter().map(|(partition, start)| (*partition, *start..before[partition].end)));
+        let remaining = offsets_in(cursor.ranges.iter().map(|(_, range)| range.clone()));
         Ok(ScanPage {
             records,
             cursor: Some(cursor).filter(|it| !it.ranges.is_empty() || it.next_partition.is_some()),
@@ -264,55 +229,8 @@ impl AdminClient {
         })
     }
 
-    /// Returns a page of the newest records, newest first. They come from the last `limits.records` offsets of each
-    /// partition, or from fewer if there are many partitions. The positions in `options` are ignored.
-    pub(crate) fn newest_records(
-        &self,
-        topic: &str,
-        mut options: ReadOptions,
-        limits: PageLimits,
-    ) -> AdminResult<ScanPage> {
-        let decoder = options.defer_decoding();
-        let (mut pacer, topic) = (Pacer::new(&options, limits), self.topic(topic)?);
-        let partitions = if options.partitions.is_empty() { topic.partitions.len() } else { options.partitions.len() };
-        let from = Position::BeforeEnd(
-            (NEWEST_OFFSETS / partitions.max(1)).min(limits.records).max(MIN_NEWEST_OFFSETS) as i64,
-        );
-        let mut reader =
-            RecordReader::of_topics(self, vec![topic], ReadOptions { from, until: Some(Position::Latest), ..options })?;
-        pacer.note_withheld(&reader);
-        let offsets = |reader: &RecordReader<'_>| offsets_in(reader.remaining().map(|(_, range)| range));
-        let before = offsets(&reader);
-        let mut selection = Selection::new(limits.records);
-        while !reader.is_finished() {
-            let polled = reader.poll(POLL_BYTES)?;
-            let has_time = pacer.has_time_after(&polled);
-            for record in polled.records {
-                let (timestamp, partition, offset) = position_of(&record);
-                selection.add((timestamp.saturating_neg(), partition, offset.saturating_neg()), record, drop);
-            }
-            if !has_time {
-                break;
-            }
-        }
-        let remaining = offsets(&reader);
-        let mut warnings = pacer.into_warnings();
-        if remaining > 0 {
-            warnings.push(
-                "Not all partitions were read in time, so newer records may exist. Select a partition.".to_owned(),
-            );
-        }
-        let mut records = selection.records.into_values().collect();
-        self.decode_page(decoder.as_deref(), &mut records)?;
-        Ok(ScanPage { records, cursor: None, scanned: before - remaining, remaining, warnings })
-    }
-
     /// Decodes the records of a page. Removes and returns the last ones if they no longer fit.
-    pub(crate) fn decode_page(
-        &self,
-        decoder: Option<&dyn RecordDecoder>,
-        records: &mut Vec<Record>,
-    ) -> AdminResult<Vec<Record>> {
+    fn decode_page(&self, decoder: Option<&dyn RecordDecoder>, records: &mut Vec<Record>) -> AdminResult<Vec<Record>> {
         decoder
             .map_or(Ok(Vec::new()), |decoder| decode_page(decoder, records, PAGE_BYTES, &|bytes| self.reserve(bytes)))
     }
@@ -323,7 +241,7 @@ mod tests {
     use super::*;
     use crate::admin::records::Data;
 
-    fn record(partition: usize, offset: usize, timestamp: i64, bytes: usize) -> Record {
+    pub(super) fn record(partition: usize, offset: usize, timestamp: i64, bytes: usize) -> Record {
         let (partition, offset, timestamp) = (Some(partition as i32), Some(offset as i64), Some(timestamp));
         Record { partition, offset, timestamp, value: Some(Data(vec![0; bytes])), ..Record::default() }
     }

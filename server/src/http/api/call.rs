@@ -175,6 +175,11 @@ impl EventStream<'_> {
         Ok(())
     }
 
+    /// Sets the id at which the client resumes, without an event. `id` must not contain a line break.
+    pub(super) fn send_id(&mut self, id: &str) {
+        self.send_bytes(format!("id: {id}\n\n").into());
+    }
+
     fn send_bytes(&mut self, bytes: Bytes) {
         // After an error, the stream is closed, which ends the loop.
         drop(self.sender.blocking_send(bytes));

@@ -93,8 +93,8 @@ pub(super) fn all() -> Vec<Endpoint> {
         E::new(M::POST, "/topics/{topic}/records", records::produce)
             .about("Produce records. Repeating a request writes its records again. Needs Write on the topic."),
         E::custom::<_, records::RecordEvent>("/topics/{topic}/records/stream", records::stream).workload(Workload::Stream)
-            .about("Follow a topic. Each server-sent event has the name `records`. With at most 128 partitions, it \
-                    also has an id at which the stream can resume. Needs Read on the topic."),
+            .about("Follow a topic. Each server-sent event has the name `records`. With at most 1,024 partitions, \
+                    it also has an id at which the stream can resume. Needs Read on the topic."),
 
         E::new(M::GET, "/groups", groups::list)
             .about("List the groups that the caller may describe, by name. With Describe on the cluster, \

@@ -10,12 +10,13 @@ use wire::record::Codec;
 
 use super::call::Call;
 use super::endpoint::NoQuery;
-use super::paging::{Limit, decode_cursor, encode_cursor};
+use super::paging::Limit;
 use super::topic_schemas::EncodeOptions;
+use crate::admin::clock::now;
 use crate::admin::offsets::Position;
 use crate::admin::reader::{ReadOptions, RecordReader};
 use crate::admin::records::{Record, RecordFilter, SearchScope};
-use crate::admin::scan::{MAX_PARTITIONS, PageLimits, ScanCursor};
+use crate::admin::scan::{PageLimits, ScanCursor};
 use crate::admin::writer::RecordWriter;
 use crate::admin::{ErrorKind, values};
 use crate::http::problem::{ApiResult, Problem};
@@ -26,14 +27,16 @@ const MAX_SEARCH_BYTES: usize = 256;
 const SEARCH_MEMORY_BYTES: usize = 256 << 10;
 /// The memory for the records of one event.
 const STREAM_POLL_BYTES: usize = 1 << 20;
-const SAMPLE_POLL_BYTES: usize = 256 << 10;
-/// The pause between two polls of a stream. Each poll reads the metadata of the topic, which adds time per partition.
+/// The pause between two polls of a stream that has caught up. Each poll reads the metadata of the topic, which adds
+/// time per partition.
 const STREAM_PAUSE: Duration = Duration::from_millis(250);
 const STREAM_PAUSE_PER_PARTITION: Duration = Duration::from_micros(200);
-/// A sampling stream skips to the end of a partition that is this many offsets ahead.
+/// The rate at which a stream catches up.
+const STREAM_BYTES_PER_S: f64 = (4 << 20) as f64;
+/// A sampling stream that has not caught up for this long skips to the end of each partition that is more than
+/// [`MAX_SAMPLE_LAG`] offsets ahead.
+const MAX_SAMPLE_DELAY: Duration = Duration::from_secs(5);
 const MAX_SAMPLE_LAG: i64 = 1_000;
-/// The most records in one event of a sampling stream.
-const MAX_SAMPLE_RECORDS: usize = 50;
 
 #[derive(Default, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -45,7 +48,7 @@ pub(super) struct ReadQuery {
     from: Option<String>,
     /// The position before which to stop, in the same forms. The default is `latest`. Not for a stream.
     until: Option<String>,
-    /// Return one page with the newest records, newest first, instead of reading from a position. Not for a stream.
+    /// Read backwards from the end, so that the newest records come first. Not for a stream.
     newest: bool,
     /// Partition indexes, separated by commas. The default is all.
     partitions: Option<String>,
@@ -66,7 +69,8 @@ pub(super) struct ReadQuery {
     /// Do not decode the keys and values that name a schema. Otherwise, `key`, `contains` and `field` apply to their
     /// JSON forms.
     raw: bool,
-    /// Let a stream skip records when the topic is too fast, rather than fall behind. Not for a page.
+    /// Let a stream skip records once it has been behind for five seconds. A filter does not see those records. Not
+    /// for a page.
     sample: bool,
     /// The `next_cursor` of the previous page, or the id of the last event. The other parameters must stay the same.
     cursor: Option<String>,
@@ -125,8 +129,8 @@ impl ReadQuery {
     }
 }
 
-/// Records in the order of their timestamps, and in offset order within each partition. A topic with more than 128
-/// partitions is read 128 partitions at a time.
+/// Records in the order of their timestamps, and in offset order within each partition. A topic with more than 1,024
+/// partitions is read 1,024 partitions at a time.
 #[derive(Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(super) struct RecordPage {
@@ -143,17 +147,18 @@ pub(super) struct RecordPage {
 }
 
 pub(super) fn read(call: &Call, query: ReadQuery, (): ()) -> ApiResult<RecordPage> {
-    if query.sample || query.newest && (query.from.is_some() || query.until.is_some() || query.cursor.is_some()) {
-        return Err(Problem::invalid("A page takes no sample, and newest excludes from, until and cursor"));
+    if query.sample || query.newest && (query.from.is_some() || query.until.is_some()) {
+        return Err(Problem::invalid("A page takes no sample, and newest excludes from and until"));
     }
     let until = position("until", query.until.as_deref(), Position::Latest)?;
     let (topic, options) = (call.name("topic"), query.options(call, Position::Earliest, Some(until))?);
     let limits = PageLimits { records: query.limit.0, search_bytes_per_s: call.search_bytes_per_s };
+    let cursor = query.cursor.as_deref().map(str::parse).transpose()?;
     let page = match query.newest {
-        true => call.admin().newest_records(topic, options, limits)?,
-        false => call.admin().scan(topic, options, decode_cursor(query.cursor.as_deref())?, limits)?,
+        true => call.admin().newest_records(topic, options, cursor, limits)?,
+        false => call.admin().scan(topic, options, cursor, limits)?,
     };
-    let (next_cursor, scanned, remaining) = (page.cursor.as_ref().map(encode_cursor), page.scanned, page.remaining);
+    let (next_cursor, scanned, remaining) = (page.cursor.map(|it| it.to_string()), page.scanned, page.remaining);
     Ok(RecordPage { items: page.records, next_cursor, scanned, remaining, warnings: page.warnings })
 }
 
@@ -165,6 +170,15 @@ pub(super) struct RecordEvent {
     items: Vec<Record>,
     /// The offsets that were left out since the previous event, because of `sample` or because they were deleted.
     skipped: u64,
+    /// The offsets that the stream has yet to read.
+    backlog: u64,
+    /// One sentence for each reason why a search may have missed records.
+    warnings: Vec<String>,
+}
+
+/// Returns the id of an event after which `reader` continues, unless it has too many partitions.
+fn event_id(reader: &RecordReader<'_>) -> Option<String> {
+    Some(ScanCursor::of(reader)).filter(ScanCursor::fits).map(|cursor| cursor.to_string())
 }
 
 pub(super) fn stream(call: &Call, query: ReadQuery) -> ApiResult<()> {
@@ -172,29 +186,39 @@ pub(super) fn stream(call: &Call, query: ReadQuery) -> ApiResult<()> {
         return Err(Problem::invalid("A stream takes neither newest nor until"));
     }
     let topic = call.name("topic");
-    let mut options = query.options(call, Position::Latest, None)?;
-    let sample_decoder = if query.sample { options.defer_decoding() } else { None };
-    let mut reader = match decode_cursor::<ScanCursor>(call.last_event_id.as_deref().or(query.cursor.as_deref()))? {
-        Some(cursor) => cursor.resume(call.admin(), topic, options)?,
+    let options = query.options(call, Position::Latest, None)?;
+    let mut reader = match call.last_event_id.as_ref().or(query.cursor.as_ref()) {
+        Some(cursor) => cursor.parse::<ScanCursor>()?.resume(call.admin(), topic, options)?,
         None => RecordReader::new(call.admin(), topic, options)?,
     };
-    let pause = STREAM_PAUSE + STREAM_PAUSE_PER_PARTITION * reader.topic().partitions.len() as u32;
-    let poll_bytes = if query.sample { SAMPLE_POLL_BYTES } else { STREAM_POLL_BYTES };
+    let partition_pause = STREAM_PAUSE_PER_PARTITION * reader.topic().partitions.len() as u32;
+    let mut first_id = event_id(&reader);
     // Only a fetch needs Read. Its denial should be the status of the response.
-    let mut first = Some(reader.poll(poll_bytes)?);
+    let mut first = Some(reader.poll(STREAM_POLL_BYTES)?);
+    let mut caught_up_at = now();
+    let mut reported_backlog = 0;
     call.stream(|stream| {
-        let mut polled = first.take().map_or_else(|| reader.poll(poll_bytes), Ok)?;
+        if let Some(id) = first_id.take() {
+            stream.send_id(&id);
+        }
+        let polled = first.take().map_or_else(|| reader.poll(STREAM_POLL_BYTES), Ok)?;
         let mut skipped = polled.deleted.iter().map(|(_, range)| range.end.abs_diff(range.start)).sum();
-        if query.sample {
-            let excess = polled.records.len().saturating_sub(MAX_SAMPLE_RECORDS);
-            skipped += reader.skip_backlog(MAX_SAMPLE_LAG) + polled.records.drain(..excess).len() as u64;
-            skipped += call.admin().decode_page(sample_decoder.as_deref(), &mut polled.records)?.len() as u64;
+        if query.sample && now() >= caught_up_at + MAX_SAMPLE_DELAY {
+            skipped += reader.skip_backlog(MAX_SAMPLE_LAG);
         }
-        if !polled.records.is_empty() || skipped > 0 {
-            let id = (reader.remaining().count() <= MAX_PARTITIONS).then(|| encode_cursor(&ScanCursor::of(&reader)));
-            stream.send("records", id.as_deref(), &RecordEvent { items: polled.records, skipped })?;
+        let backlog = reader.backlog();
+        if backlog == 0 || skipped > 0 {
+            caught_up_at = now();
         }
-        Ok(pause)
+        let bytes = polled.fetched_bytes.max(polled.records.iter().map(Record::memory_bytes).sum());
+        let warnings = Vec::from_iter(polled.undecoded.warning());
+        if !polled.records.is_empty() || skipped > 0 || backlog != reported_backlog || !warnings.is_empty() {
+            let event = RecordEvent { items: polled.records, skipped, backlog, warnings };
+            stream.send("records", event_id(&reader).as_deref(), &event)?;
+            reported_backlog = backlog;
+        }
+        let pause = Duration::from_secs_f64(bytes as f64 / STREAM_BYTES_PER_S);
+        Ok(partition_pause + if backlog > 0 && bytes > 0 { pause } else { pause.max(STREAM_PAUSE) })
     });
     Ok(())
 }

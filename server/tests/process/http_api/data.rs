@@ -79,7 +79,9 @@ fn pages_of_records_are_merged_by_time_and_can_start_at_a_time() {
     for limit in [1, 7, 60, 500] {
         assert_eq!(values(&http, &format!("limit={limit}")), texts(&mut (0..60)), "{limit}");
     }
-    assert_eq!(values(&http, "newest=true&limit=5"), texts(&mut (55..60).rev()));
+    for limit in [1, 7, 60, 500] {
+        assert_eq!(values(&http, &format!("newest=true&limit={limit}")), texts(&mut (0..60).rev()), "{limit}");
+    }
     assert_eq!(values(&http, "from=2100-01-01T00:00:50Z&limit=3"), texts(&mut (50..60)));
     let range = format!("from=@{}&until=@{}&limit=4", TIME_MS + 10_500, TIME_MS + 20_000);
     assert_eq!(values(&http, &range), texts(&mut (11..20)));
@@ -110,6 +112,30 @@ fn pages_of_many_partitions_have_each_record_once() {
     let mut stream = http.get("topics/t/records/stream");
     http.produce("t", [json!({ "partition": 139, "value": "new" })]);
     assert_eq!(streamed(&stream.events_until("new")), ["new"]);
+}
+
+#[test]
+fn a_page_says_if_a_topic_has_too_many_partitions_for_a_cursor() {
+    let folder = Folder::new("http-too-many-partitions");
+    let (_broker, http) = start_open(&folder);
+    create_topic(&http, 1_030);
+    let record = |n: i64| json!({ "partition": n % 1_030, "timestamp": TIME_MS + n, "value": n.to_string() });
+    http.produce("t", (0..2_060).map(record));
+    let warnings =
+        |query: &str| http.get(&format!("topics/t/records?{query}")).expect(200).json()["warnings"].to_string();
+    assert!(warnings("limit=1").contains("from 1024 on"));
+    assert!(warnings("newest=true&limit=1").contains("select at most 1024 partitions"));
+    assert_eq!(values(&http, "limit=500").as_array().map(Vec::len), Some(2_060));
+}
+
+#[test]
+fn a_sampling_stream_has_all_records_of_a_burst() {
+    let folder = Folder::new("http-sample");
+    let (_broker, http) = start_open(&folder);
+    create_topic(&http, 1);
+    let mut stream = http.get("topics/t/records/stream?sample=true").expect(200);
+    http.produce("t", (0..1_000).map(|n| json!({ "value": format!("record {n}") })));
+    assert_eq!(streamed(&stream.events_until("record 999")).len(), 1_000);
 }
 
 #[test]

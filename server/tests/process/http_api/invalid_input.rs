@@ -122,25 +122,25 @@ fn forged_cursors_are_rejected_or_harmless() {
         }
     }
     let id = http.get("topics/t").json()["id"].clone();
-    let cursor = |ranges: Value| encode(json!({ "topic_id": id, "ranges": ranges, "next_partition": null }));
+    let cursor = |ranges: &str| format!("{}..{ranges}", id.as_str().expect("an id"));
     let read = |topic, ranges| http.get(&format!("topics/{topic}/records?cursor={}", cursor(ranges)));
-    assert_eq!(column(&read("t", json!([[0, 1, 3]])).expect(200).json()["items"], "offset"), json!([1, 2]));
-    read("other", json!([[0, 1, 3]])).expect_problem(409, "another topic");
-    for ranges in
-        [json!([[0, -1, 3]]), json!([[0, 3, 1]]), json!([[0, i64::MIN, i64::MAX]]), vec![[0, 0, 1]; 129].into()]
-    {
-        let resumed = http.with_header("Last-Event-ID", &cursor(Value::clone(&ranges)));
+    assert_eq!(column(&read("t", "0-1-2").expect(200).json()["items"], "offset"), json!([1, 2]));
+    read("other", "0-1-2").expect_problem(409, "another topic");
+    let too_many = ["0-0-1"; 1_025].join(".");
+    for ranges in ["0--1-3", "0-3--2", "-1-0-1", "0-8000000000000000-1", "0-7fffffffffffffff-1", &too_many] {
+        let resumed = http.with_header("Last-Event-ID", &cursor(ranges));
         resumed.get("topics/t/records/stream").expect_problem(400, "The cursor is invalid");
         read("t", ranges).expect_problem(400, "The cursor is invalid");
     }
-    for partition in [-1, 1, i32::MAX] {
-        read("t", json!([[partition, 0, 1]])).expect_problem(404, "partition");
+    for ranges in ["1-0-1", "7fffffff-0-1"] {
+        read("t", ranges).expect_problem(404, "partition");
     }
     // A page ends even if its cursor has ranges that overlap, or that reach beyond the log.
-    for ranges in [json!([[0, 0, 3], [0, 0, 3]]), json!([[0, 0, i64::MAX]])] {
+    for ranges in ["0-0-3.0-0-3", "0-0-"] {
         assert_eq!(column(&read("t", ranges).expect(200).json()["items"], "offset"), json!([0, 1, 2]));
     }
-    assert_eq!(read("t", json!([[0, i64::MAX - 1, i64::MAX]])).expect(200).json()["items"], json!([]));
+    assert_eq!(read("t", "0-7ffffffffffffffe-1").expect(200).json()["items"], json!([]));
+    read("t", "0-0-4&newest=true").expect_problem(504, "could not be read in time");
     assert!(broker.stop().status.success());
 }
 

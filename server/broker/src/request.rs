@@ -474,9 +474,11 @@ impl RequestContext {
         throttle
     }
 
-    /// Records the response's size and the request's latency in the metrics, unless nothing is sent.
+    /// Records the response's size and the request's latency in the metrics, unless nothing is sent. The fetches of
+    /// the HTTP API are left out, because they would appear as consumption.
     pub fn record_response(&self, response: &Response) {
-        if !response.chunks.is_empty() {
+        let is_own_fetch = self.api_key == ApiKey::Fetch && self.client.is_gateway();
+        if !response.chunks.is_empty() && !is_own_fetch {
             stats::record_response(self.quotas.io(), self.api_key, self.started_at, response.bytes());
         }
     }

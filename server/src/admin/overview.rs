@@ -52,6 +52,7 @@ pub(crate) struct NodeOverview {
     pub id: i32,
     /// `broker`, `controller` or both.
     pub roles: Vec<&'static str>,
+    /// Without an active controller, a dedicated controller counts as `down` even if it runs.
     pub state: NodeState,
     /// True if the node is drained or is being decommissioned.
     pub is_drained: bool,
@@ -129,6 +130,12 @@ impl AdminClient {
             }
             _ => explanation.summary,
         };
+        if facts.controller == Controller::Missing {
+            // Only the active controller can tell whether a dedicated controller runs, so the diagnosis omits them.
+            for id in &totals.voters {
+                facts.nodes.entry(*id).or_default().is_voter = true;
+            }
+        }
         let nodes = facts.nodes.iter().map(|(&id, node)| {
             let own = totals.nodes.get(&id).copied().unwrap_or_default();
             NodeOverview {

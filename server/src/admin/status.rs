@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::client::{AdminClient, Target};
 use super::error::{AdminError, AdminResult};
-use super::explain::facts::{Facts, NodeState};
+use super::explain::facts::{Controller, Facts, NodeState};
 use super::explain::finding::Explanation;
 use super::explain::gather::Assessment;
 use super::metadata::TopicInfo;
@@ -100,7 +100,12 @@ pub(crate) struct UnhealthyPartition {
 
 impl AdminClient {
     pub(crate) fn cluster_status(&self) -> AdminResult<ClusterStatus> {
-        let Assessment { explanation, facts, cluster_id, quorum, topics, essential_error } = self.assess()?;
+        let Assessment { explanation, mut facts, cluster_id, quorum, topics, essential_error } = self.assess()?;
+        if facts.controller == Controller::Missing {
+            for id in self.totals().map(|totals| totals.voters).unwrap_or_default() {
+                facts.nodes.entry(id).and_modify(|node| node.is_voter = true);
+            }
+        }
         let missing = essential_error.filter(|_| explanation.healthy);
         let known = quorum.as_ref().ok();
         let partitions = || facts.partitions.values();

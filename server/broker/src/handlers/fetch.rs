@@ -103,7 +103,10 @@ pub async fn reply(broker: &Rc<Broker>, context: &RequestContext) -> Result<Resp
     let has_backlog = has_backlog(&in_flight.parts, in_flight.mode);
     context.client.is_consumer.update(|is| is || bytes > 0);
 
-    in_flight.parts.iter().for_each(|part| part.count(&broker.traffic));
+    // An operator who looks at records in the console is not a consumer of the topic.
+    if !context.client.is_gateway() {
+        in_flight.parts.iter().for_each(|part| part.count(&broker.traffic));
+    }
     let mut leaders = LeaderHints::new(broker, context);
     let mut topics = in_flight.take_results(&mut leaders);
     let InFlightFetch { fetch, memory, .. } = in_flight;

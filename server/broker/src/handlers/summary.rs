@@ -255,6 +255,9 @@ impl Summarizer<'_> {
         for id in image.brokers.keys().filter(|id| totals.may_describe_cluster && image.operations.is_drained(**id)) {
             totals.nodes.entry(*id).or_default().is_drained = true;
         }
+        if totals.may_describe_cluster {
+            totals.voters = image.voters.keys().copied().collect();
+        }
         // The ACLs may have changed during the scan. The entry then has an old offset, and is never used.
         self.broker.totals.replace(Some(CachedTotals {
             metadata_offset: image.offset,

@@ -174,6 +174,9 @@ pub struct Totals {
     pub may_describe_cluster: bool,
     /// True if the broker enforces ACLs.
     pub has_authorizer: bool,
+    /// The ids of the quorum's voters in the broker's metadata. Empty if the client may not describe the cluster.
+    #[serde(default)]
+    pub voters: Vec<i32>,
 }
 
 /// The part of the [`Totals`] that one broker has.

@@ -3,7 +3,7 @@
 use units::count;
 
 use super::command::Subject;
-use super::facts::{Facts, NodeState};
+use super::facts::{Controller, Facts, NodeState};
 use super::finding::{Cause, Explanation, Finding, Severity};
 use super::nodes::Impact;
 use super::words::{capitalized, count_is, join};
@@ -120,6 +120,10 @@ fn describe_unhealthy(facts: &Facts, subject: &Subject, problems: usize) -> Stri
         let slow = facts.nodes.keys().filter(|id| facts.slowness(**id).is_some_and(|it| it.cause.is_some())).count();
         clauses.extend((slow > 0).then(|| format!("{} slow", count_is(slow, "node"))));
         clauses.extend(match facts.counts {
+            // The counts are those from before the loss of the quorum.
+            Some(_) if facts.controller == Controller::Missing => {
+                vec!["the state of the partitions is unknown".to_owned()]
+            }
             Some(counts) => nodes::clauses([counts.leaderless, counts.under_min_isr, counts.under_replicated]),
             None => Impact::of(partitions::all(facts)).clauses(),
         });

@@ -1,6 +1,7 @@
 // The entry point of the console. index.html preloads every module, so add a new one there too.
 
 import { Card, PageHeader } from './components/layout.js';
+import { useMirrorFaults } from './components/mirrors.js';
 import { Shell } from './components/shell.js';
 import { Empty, Failure, Loading } from './components/states.js';
 import { FAST_MS, SLOW_MS, useResource } from './lib/resource.js';
@@ -69,7 +70,8 @@ function ErrorBoundary({ children }) {
 function Console({ identity, location: { hash, segments, query } }) {
   const { page, props } = findPage(segments);
   const showsLoad = page === OverviewPage || page === NodesPage;
-  const cluster = useResource('/cluster', { everyMs: showsLoad ? FAST_MS : SLOW_MS });
+  const overview = useResource('/cluster', { everyMs: showsLoad ? FAST_MS : SLOW_MS });
+  const cluster = { ...overview, mirrorFaults: useMirrorFaults(overview, page === TopicsPage || page === TopicPage) };
   const firstHash = useRef(hash);
   useLayoutEffect(() => {
     if (hash === firstHash.current) return;

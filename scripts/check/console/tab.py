@@ -5,6 +5,7 @@
 """
 
 import contextlib
+import json
 import os
 import re
 import shutil
@@ -92,7 +93,7 @@ class Tab:
 
     @contextlib.contextmanager
     def failing_request(self, status: int, path: str) -> Iterator[None]:
-        """Expects the line that Chromium logs for a failed request, exactly once."""
+        """Expects the line that Chromium logs for a failed request to the admin API, exactly once."""
         pattern = f"Failed to load resource: .* status of {status} .* at {self.api.origin}/api/v1{re.escape(path)}"
 
         def find() -> str | None:
@@ -103,9 +104,9 @@ class Tab:
         yield
         self.errors.remove(wait_until(f"status {status} of {path}", find))
 
-    def screenshot(self, name: str) -> None:
+    def screenshot(self, name: str, full_page: bool = True) -> None:
         if SCREENSHOTS:
-            self.page.screenshot(path=Path(SCREENSHOTS, f"{name}.png"), full_page=not self.dialog.count())
+            self.page.screenshot(path=Path(SCREENSHOTS, f"{name}.png"), full_page=full_page and not self.dialog.count())
 
     def open(self, route: str) -> None:
         self.page.goto(f"{self.api.origin}/#{route}")
@@ -169,6 +170,12 @@ class Tab:
     def green_states(self) -> list[str]:
         """Returns the texts of the badges and verdicts that have the color of health."""
         return self.page.locator(".badge, .health").evaluate_all(GREEN_TEXTS)
+
+    def export(self) -> list[Any]:
+        """Downloads the listed records."""
+        with self.page.expect_download() as download:
+            self.main.locator(".card-header button", has_text="Export").click()
+        return [json.loads(line) for line in download.value.path().read_text().splitlines()]
 
     def forget_failed_requests(self) -> None:
         self.errors[:] = [it for it in self.errors if not it.startswith("Failed to load resource")]
@@ -280,7 +287,7 @@ def operate(
         contextlib.closing(playwright.chromium.launch(executable_path=shutil.which("chromium"))) as browser,
     ):
         page = browser.new_page(
-            viewport={"width": 1360, "height": 900}, color_scheme="light", timezone_id="Asia/Kolkata", **profile
+            viewport={"width": 1280, "height": 800}, color_scheme="light", timezone_id="Asia/Kolkata", **profile
         )
         page.set_default_timeout(TIMEOUT_S * 1000)
         if FILES:

@@ -95,9 +95,7 @@ def search_and_export(ui):
         wait_until(f"the keys {keys}", lambda: sorted(ui.column("Records", "Key").all_text_contents()) == keys)
         printed = [json.loads(line) for line in ui.run_command(dry_run=False).splitlines()]
         assert sorted(record["key"] for record in printed) == keys, printed
-    with ui.page.expect_download() as download:
-        ui.button("Export").click()
-    exported = [json.loads(line) for line in download.value.path().read_text().splitlines()]
+    exported = ui.export()
     assert exported == sorted(printed, key=lambda record: (record["partition"], record["offset"])), (exported, printed)
 
     ui.fill({"Search for": "absent"})
@@ -199,7 +197,7 @@ def hostile_text(ui):
         ui.start(f"Show the record at offset {offset} of partition 0")
         for part in "Key", "Value":
             expect(ui.dialog.get_by_role("region", name=part)).to_contain_text(text)
-        expect(ui.rows("Headers").get_by_role("cell")).to_have_text([text, text])
+        expect(ui.rows("Headers").get_by_role("cell")).to_have_text([text, text, "Open"])
         ui.check_not_injected()
         ui.button("Resend").click()
         expect(ui.dialog).to_contain_text("Resend the record")
@@ -271,7 +269,7 @@ def alter_and_delete_topic(ui):
     ui.fill({"Partitions": "5", "Config name 1": "retention.ms", "Config value 1": "1h"})
     ui.button("Preview").click()
     expect(ui.column("Changes", "Setting")).to_have_text(["partitions", "retention.ms"])
-    expect(ui.dialog).to_contain_text("This can delete records")
+    expect(ui.dialog.get_by_text("This can delete records")).to_be_in_viewport(ratio=1)
     assert "retention.ms" in ui.run_command()
     ui.finish("Apply")
     expect(ui.rows("Partitions")).to_have_count(5)

@@ -53,9 +53,30 @@ def test_mirror(corelog, tmp_path, cleanup):
         expect(ui.main).to_contain_text("This topic is a copy")
         assert "rejects producers" in cluster.run("explain topic orders")
 
+    def mirror_fails(ui):
+        ui.go_to("Overview")
+        expect(ui.page.get_by_text("Cluster healthy")).to_be_visible()
+        assert source_node.stop() == 0, source_node.ending()
+        wait_until("the mirror's problem", lambda: ui.api.get("/mirrors/backup")["problems"])
+        ui.page.reload()
+        expect(ui.main.locator(".health")).to_contain_text("A mirror needs attention. backup: failing.")
+        assert ui.green_states() == ["Up"]
+        ui.screenshot("overview-mirror-failing")
+        ui.go_to("Topics")
+        expect(ui.column("Topics", "State")).to_have_text(["Mirror: failing"])
+        ui.screenshot("topics-mirror-failing")
+        ui.go_to("Topics", "orders")
+        expect(ui.main).to_contain_text("The mirror backup is failing")
+        ui.go_to("Mirrors", "backup")
+        expect(ui.column("Topics", "State")).to_have_text(["Failing"])
+        assert ui.green_states() == []
+        ui.screenshot("mirror-failing")
+
     def mirror_stops(ui):
         cluster.run("mirror alter backup --pause")
-        restart_source(lambda: (shutil.rmtree(data), earlier.rename(data)))
+        shutil.rmtree(data)
+        earlier.rename(data)
+        source_node.start().wait_until_ready()
         cluster.run("mirror alter backup --resume")
         stopped = 'corelog_mirror_partitions{mirror="backup",state="stopped"} 1\n'
         wait_until("the stopped partition in the metrics", lambda: stopped in ui.api.metrics())
@@ -76,4 +97,4 @@ def test_mirror(corelog, tmp_path, cleanup):
         ui.main.get_by_role("link", name="orders-0").click()
         expect(ui.main.get_by_role("article").first).to_contain_text("mirror_stopped")
 
-    operate(cluster, no_mirrors, mirror_copies, mirror_stops)
+    operate(cluster, no_mirrors, mirror_copies, mirror_fails, mirror_stops)

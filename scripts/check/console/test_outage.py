@@ -70,6 +70,7 @@ def lose_the_quorum(ui):
     visit("topic", "/topics/orders", stat("Records", unknown), stat("Produced", unknown), stat("Skew", unknown))
     visit("overview", "/", stat("Nodes up", "1 of 3"), stat("Produced", partial))
     expect(ui.main).not_to_contain_text("No group is behind")
+    expect(ui.main.locator(".health")).to_contain_text("2 nodes are down and the state of the partitions is unknown")
     sizes = column("Topics", "Size of all replicas", partial, partial)
     visit("topics", "/topics", column("Topics", "State", "Unknown", "Unknown"), sizes)
     ui.main.get_by_label("Only unhealthy").check()
@@ -83,6 +84,7 @@ def lose_the_quorum(ui):
     for page in "topics/orders/records", "schemas", "mirrors", "clients", "acls", "users", "explain":
         visit(page.split("/")[-1], f"/{page}")
     visit("nodes", "/nodes", column("Nodes", "State", "Up", "Down", "Down"))
+    expect(ui.column("Nodes", "Roles")).to_have_text(["broker, controller"] * 3)
     for direction in "descending", "ascending":
         ui.sort("Nodes", "In", direction)
         expect(ui.column("Nodes", "Node")).to_have_text(["Node 0", "Node 1", "Node 2"])

@@ -47,6 +47,27 @@ def register_schemas(ui):
     expect(ui.stat("Latest version")).to_have_text("2")
     assert json.loads(ui.run_command(dry_run=False))["fields"][2]["name"] == "note"
     ui.view_in_both_themes("subject")
+    forget_lookups(ui)
+
+
+def forget_lookups(ui):
+    """The lookup of a new schema in its subject is "not found"."""
+    ui.errors[:] = [it for it in ui.errors if not re.match(r"Failed to load resource: .* 404 .*/subjects/[^/]+$", it)]
+
+
+def register_nothing_new(ui):
+    ui.start("Register version")
+    ui.fill({"Schema": order_schema()[:-1]})
+    ui.button("Check").click()
+    expect(ui.dialog.get_by_role("alert")).to_contain_text("The schema is invalid.")
+    expect(ui.dialog).not_to_contain_text("not compatible")
+    ui.screenshot("invalid-schema")
+    ui.fill({"Schema": order_schema()})
+    ui.button("Check").click()
+    expect(ui.dialog.get_by_text("This schema is already version 1.")).to_be_in_viewport(ratio=1)
+    ui.screenshot("existing-schema")
+    ui.finish("Register")
+    expect(ui.page.locator(".toast")).to_have_text("The schema is already version 1 of subject orders-value.")
 
 
 def compare_versions(ui):
@@ -70,9 +91,7 @@ def find_decoded_record(ui):
     ui.select("In", "JSON field")
     ui.button("Search").click()
     expect(ui.column("Records", "Value")).to_have_text(['Avro {"id":42,"customer":"Grace"}'])
-    with ui.page.expect_download() as download:
-        ui.button("Export").click()
-    assert json.loads(json.loads(download.value.path().read_text())["value_decoded"]["json"])["customer"] == "Grace"
+    assert [json.loads(it["value_decoded"]["json"])["customer"] for it in ui.export()] == ["Grace"]
     ui.start("Show the record at offset 1 of partition 0")
     expect(ui.dialog).to_contain_text('"customer": "Grace"')
     ui.view_in_both_themes("decoded-record")
@@ -89,6 +108,7 @@ def hostile_subject(ui):
     ui.button("Check").click()
     ui.finish("Register")
     ui.expect_title(HOSTILE)
+    forget_lookups(ui)
     ui.start("Change level")
     ui.select("Level", "FULL")
     assert "FULL" in ui.run_command()
@@ -183,6 +203,7 @@ def test_schemas(corelog, tmp_path):
         operate(
             cluster,
             register_schemas,
+            register_nothing_new,
             compare_versions,
             find_decoded_record,
             hostile_subject,

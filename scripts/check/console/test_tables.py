@@ -83,10 +83,55 @@ def edit_listed_config(ui):
     ui.start("Edit retention.ms")
     ui.dialog.get_by_label("Use the cluster's default").check()
     ui.button("Preview").click()
+    expect(ui.column("Changes", "New")).to_have_text(["Default"])
+    expect(ui.dialog).not_to_contain_text("This can delete records")
     ui.finish("Apply")
     expect(row).to_contain_text(re.compile(r"604800000 \(7 d\)\s*default"))
 
 
+def warning_is_in_sight(ui):
+    """The fields alone fill the dialog."""
+    configs = {"retention.ms": "30d", "segment.ms": "1d", "segment.bytes": "64MiB", "max.message.bytes": "2MiB"}
+    configs |= {"compression.type": "lz4", "delete.retention.ms": "2d", "retention.bytes": "1GiB", "flush.ms": "1d"}
+    ui.api.call("PATCH", "/topics/t9", {"configs": configs})
+    ui.page.reload()
+    ui.start("Alter")
+    ui.button("Remove config 6").click()
+    ui.fill({"Partitions": "2"})
+    ui.button("Preview").click()
+    expect(ui.column("Changes", "Setting")).to_have_text(["partitions", "retention.ms"])
+    expect(ui.dialog.get_by_text("This can delete records")).to_be_in_viewport(ratio=1)
+    ui.screenshot("alter-warning")
+    ui.finish("Cancel")
+
+
+def apply_notices_another_change(ui):
+    def retention():
+        return next(it["value"] for it in ui.api.get("/topics/t9/configs")["items"] if it["name"] == "retention.ms")
+
+    ui.start("Edit retention.ms")
+    ui.fill({"Value": "40d"})
+    ui.button("Preview").click()
+    expect(ui.column("Changes", "Old")).to_contain_text(["30 d"])
+    ui.api.call("PATCH", "/topics/t9", {"configs": {"retention.ms": "-1"}})
+    ui.button("Apply").click()
+    expect(ui.dialog.get_by_role("alert")).to_contain_text("Nothing was changed")
+    expect(ui.column("Changes", "Old")).to_have_text(["-1"])
+    expect(ui.dialog.get_by_text("This can delete records")).to_be_in_viewport(ratio=1)
+    assert retention() == "-1"
+    ui.screenshot("outdated-preview")
+    ui.finish("Apply")
+    assert retention() == str(40 * 86_400_000)
+
+
 def test_tables(corelog, tmp_path):
     with LocalCluster(corelog, tmp_path, SMALL_BROKER) as cluster:
-        operate(cluster, sort_all_pages, sort_a_list_of_many_requests, count_records, edit_listed_config)
+        operate(
+            cluster,
+            sort_all_pages,
+            sort_a_list_of_many_requests,
+            count_records,
+            edit_listed_config,
+            warning_is_in_sight,
+            apply_notices_another_change,
+        )

@@ -61,12 +61,22 @@ export function Dialog({ title, isWide, isBusy, children }) {
     </dialog>`;
 }
 
+/** A `ref` for new content of a dialog, which the fields above it would otherwise push out of sight. */
+export const reveal = (element) => element && requestAnimationFrame(() => element.scrollIntoView({ block: 'nearest' }));
+
+const OUTDATED_PLAN = {
+  title: 'Nothing was changed',
+  message: 'Something else has made a change since the preview. Check the new preview.',
+};
+
 /**
  * A form that makes one change.
  *
  * `apply` makes the change and returns the message for a toast. With `preview`, which is `{input, load, render,
- * canApply, isAutomatic, label}`, the change needs a plan for the current `input` first, and `apply` receives that
- * plan. Enter then only loads the plan, so that pressing it twice changes nothing.
+ * canApply, essence, isAutomatic, label}`, the change needs a plan for the current `input` first, and `apply` receives
+ * that plan. Enter then only loads the plan, so that pressing it twice changes nothing. With `essence`, a function of a
+ * plan, the plan is loaded again just before the change, and must have the same essence. `render` puts its warnings
+ * first, because a long plan is scrolled to its start.
  */
 export function ActionDialog(props) {
   const { title, action, command, apply, preview, isDangerous, isReady = true, isWide, children } = props;
@@ -76,23 +86,30 @@ export function ActionDialog(props) {
   const plan = loaded && loaded.input === input ? loaded.plan : null;
   const canApply = isReady && (!preview || (plan !== null && (preview.canApply?.(plan) ?? true)));
 
+  /** `work` may return an error that leaves the plan in place. */
   async function run(name, work) {
     if (task) return;
     setProgress({ task: name });
     try {
-      await work();
-      setProgress({});
+      setProgress({ error: await work() });
     } catch (failure) {
       setLoaded(null);
       setProgress({ error: failure });
     }
   }
 
-  const loadPlan = () => run('preview', async () => setLoaded({ input, plan: await preview.load() }));
+  const show = (next) => setLoaded({ input, plan: next, key: Symbol('plan') });
+  const loadPlan = () => run('preview', async () => show(await preview.load()));
   const applyChange = () => run('apply', () => withoutPolling(async () => {
     const dialog = current.value;
+    const fresh = preview?.essence && await preview.load();
+    if (fresh && toJson(preview.essence(fresh)) !== toJson(preview.essence(plan))) {
+      show(fresh);
+      return OUTDATED_PLAN;
+    }
     toast(await apply(plan));
     if (current.value === dialog) closeDialog();
+    return undefined;
   }));
 
   function onSubmit(event) {
@@ -109,7 +126,10 @@ export function ActionDialog(props) {
       <form onSubmit=${onSubmit} aria-busy=${Boolean(task)}>
         <div class="dialog-body">
           ${children}
-          ${plan && html`<section class="preview" aria-label="Preview">${preview.render(plan)}</section>`}
+          ${plan && html`
+            <section key=${loaded.key} ref=${reveal} class="preview" aria-label="Preview">
+              ${preview.render(plan)}
+            </section>`}
         </div>
         <div class="dialog-command">
           <${ErrorNotice} error=${error} />

@@ -63,8 +63,13 @@ export const isHealthKnown = (overview) => brokersOf(overview).every((node) => n
 /** Returns the number of partitions that a node leads, or null if the metadata may be wrong about it. */
 export const leadersOf = (node, cluster) => (isMetadataStale(cluster) ? null : node.leaders);
 
-export function nodeState({ id, state: liveness, usage, is_drained, slowness }) {
+/** Only the active controller can tell whether a dedicated controller runs. */
+export const isLivenessUnknown = (node, overview) => overview?.controller === null && node.address === null;
+
+export function nodeState(node, overview) {
+  const { id, state: liveness, usage, is_drained, slowness } = node;
   const href = links.explain('node', id);
+  if (isLivenessUnknown(node, overview)) return unknownState(href);
   if (liveness !== 'up') return state('danger', capitalize(liveness), href);
   if (usage?.faults.rejects_writes) return state('danger', 'Refuses writes', href);
   if (usage && hasStorageFault(usage.faults)) return state('warning', 'Storage problem', href);
@@ -88,7 +93,7 @@ export function topicState(name, { leaderless, under_min_isr, under_replicated }
   if (leaderless > 0) return state('danger', `${amount(leaderless)} offline`, href);
   if (under_min_isr > 0) return state('danger', `${amount(under_min_isr)} below min ISR`, href);
   if (under_replicated > 0) return state('warning', `${amount(under_replicated)} under-replicated`, href);
-  return stateWithoutFailure(cluster, href);
+  return cluster.mirrorFaults.data?.topics.get(name) ?? stateWithoutFailure(cluster, href);
 }
 
 export function partitionState(topic, { partition, leader, isr, replicas, adding_replicas, end_offset }, cluster) {

@@ -37,11 +37,13 @@ export function ThemeButton() {
     </button>`;
 }
 
-function ClusterState({ cluster: { data, error }, hasConnection }) {
+function ClusterState({ cluster: { data, error, mirrorFaults }, hasConnection }) {
   if (error || !hasConnection) return html`<${Badge}>State unknown<//>`;
   if (!data) return null;
-  if (!data.healthy) return html`<${Badge} tone="danger" href=${links.explain()}>Needs attention<//>`;
-  const isKnown = isHealthKnown(data);
+  if (!data.healthy || mirrorFaults.data?.mirrors.length > 0) {
+    return html`<${Badge} tone=${data.healthy ? 'warning' : 'danger'} href=${links.explain()}>Needs attention<//>`;
+  }
+  const isKnown = isHealthKnown(data) && mirrorFaults.data && !mirrorFaults.error;
   return html`<${Badge} tone=${isKnown ? 'ok' : 'neutral'}>${isKnown ? 'Cluster healthy' : 'No visible problem'}<//>`;
 }
 

@@ -14,6 +14,7 @@ const MIB = 2 ** 20;
 const MAX_THROTTLE_MIB = 1_000_000;
 
 const Plan = ({ plan }) => html`
+  <${Warnings} warnings=${plan.warnings} />
   <${Facts} items=${[
     ['Partitions to move', format.number(plan.moves)],
     ['Data to copy', format.bytes(plan.bytes)],
@@ -21,8 +22,7 @@ const Plan = ({ plan }) => html`
     plan.bytes > 0 && plan.estimated_seconds !== null
       && ['Estimated time', format.duration(Number(plan.estimated_seconds) * 1_000)],
     plan.removes_vote && ['Quorum vote', plan.vote_goes_to === null ? 'Removed' : `Moves to node ${plan.vote_goes_to}`],
-  ]} />
-  <${Warnings} warnings=${plan.warnings} />`;
+  ]} />`;
 
 /** Plans an operation with a dry run, and starts it. `command` is a function of the throttle. */
 function OperationDialog({ target, fields, command, copiesData = true, plansAtOnce = true, children, ...dialog }) {

@@ -1,11 +1,11 @@
 // Dialogs that show, produce and resend a record.
 
 import { CopyButton } from '../components/command.js';
-import { ActionButton, ActionDialog, Dialog } from '../components/dialog.js';
+import { ActionButton, ActionDialog, Dialog, reveal } from '../components/dialog.js';
 import { Input, namedPairs, optionalNumber, Pairs, Select, useForm } from '../components/form.js';
 import { Facts, Segments } from '../components/layout.js';
 import { Notice } from '../components/states.js';
-import { Table, textColumn } from '../components/table.js';
+import { actionColumn, Table, textColumn } from '../components/table.js';
 import { Message, Muted, Text } from '../components/text.js';
 import { path, request } from '../lib/api.js';
 import * as commands from '../lib/commands.js';
@@ -18,8 +18,9 @@ import { useResource } from '../lib/resource.js';
 import { links } from '../lib/router.js';
 import { html, useMemo, useState } from '../lib/ui.js';
 
+const PREVIEW_LENGTH = 200;
 const FIRST_SHOWN_LENGTH = 16_000;
-const MAX_SHOWN_HEADERS = 100;
+const FIRST_SHOWN_HEADERS = 100;
 const PLAIN_FORMATS = [['text', 'Text'], ['base64', 'Base64']];
 
 const schemaName = ({ schema_id, schema_guid }) =>
@@ -36,11 +37,11 @@ function BinaryPreview({ data, mayBeNumber = true }) {
 }
 
 /** The start of a key, a value or a part of a header, on one line. */
-export function DataPreview({ data, decoded, max = 200 }) {
+export function DataPreview({ data, decoded }) {
   if (decoded?.json !== undefined) {
     return html`
       <span class="tag info" title=${schemaName(decoded)}>${formatName(decoded.format)}</span>
-      ${' '}<span class="mono"><${Text} value=${decoded.json} max=${max} /></span>`;
+      ${' '}<span class="mono"><${Text} value=${decoded.json} max=${PREVIEW_LENGTH} /></span>`;
   }
   if (decoded) {
     const reason = format.visible(decoded.error.slice(0, 1_000));
@@ -51,7 +52,7 @@ export function DataPreview({ data, decoded, max = 200 }) {
   if (data === null) return html`<span class="tag">null</span>`;
   if (data === '') return html`<span class="tag">empty</span>`;
   if (looksBinary(data)) return html`<${BinaryPreview} data=${data} />`;
-  return html`<span class="mono"><${Text} value=${data} max=${max} /></span>`;
+  return html`<span class="mono"><${Text} value=${data} max=${PREVIEW_LENGTH} /></span>`;
 }
 
 /** The format and the schema of decoded data. It links to a version with that schema, preferably one of `subject`. */
@@ -120,22 +121,41 @@ function Timestamp({ ms }) {
   return html`<div class="row"><h3>Timestamp</h3>${local}<${Muted}>${others.join(' · ')}<//></div>`;
 }
 
+/** The table has only the start of each name and value. One header at a time can be opened in full. */
+function Headers({ headers }) {
+  const [maxRows, setMaxRows] = useState(FIRST_SHOWN_HEADERS);
+  const [opened, setOpened] = useState(null);
+  const rows = useMemo(() => headers.map((header, index) => ({ ...header, number: index + 1 })), [headers]);
+  const open = (row) => html`
+    <button type="button" class="button small" aria-label=${`Open header ${row.number}`} aria-pressed=${row === opened}
+      onClick=${() => setOpened(row === opened ? null : row)}>Open</button>`;
+  return html`
+    <section class="preview wrapping">
+      <${Table} label="Headers" rows=${rows} maxRows=${maxRows} columns=${[
+        textColumn('Header', '35%', (it) => sortText(it.key), (_, it) => html`<${DataPreview} data=${it.key} />`),
+        textColumn('Value', '65%', (it) => sortText(it.value), (_, it) => html`<${DataPreview} data=${it.value} />`),
+        actionColumn(open),
+      ]} />
+    </section>
+    ${rows.length > maxRows && html`
+      <div class="row">
+        <button type="button" class="button small" onClick=${() => setMaxRows(2 * maxRows)}>Show more headers</button>
+        <span class="hint">${format.number(maxRows)} of ${format.count(rows.length, 'header')}</span>
+      </div>`}
+    ${opened && html`
+      <div key=${opened.number} class="stack" ref=${reveal}>
+        <${Data} label="Header name" data=${opened.key} />
+        <${Data} label="Header value" data=${opened.value} />
+      </div>`}`;
+}
+
 export const RecordDialog = ({ topic, record, onProduced }) => html`
   <${Dialog} title=${`Record at offset ${record.offset} of partition ${record.partition}`} isWide>
     <div class="dialog-body">
       <${Timestamp} ms=${record.timestamp} />
       <${Data} label="Key" data=${record.key} decoded=${record.key_decoded} subject=${`${topic}-key`} />
       <${Data} label="Value" data=${record.value} decoded=${record.value_decoded} subject=${`${topic}-value`} />
-      ${record.headers.length > 0 && html`
-        <section class="preview wrapping">
-          <${Table} label="Headers" rows=${record.headers} maxRows=${MAX_SHOWN_HEADERS} columns=${[
-            textColumn('Header', '35%', (it) => sortText(it.key), (_, it) => html`<${DataPreview} data=${it.key} />`),
-            textColumn('Value', '65%', (it) => sortText(it.value), (_, it) =>
-              html`<${DataPreview} data=${it.value} max=${1_000} />`),
-          ]} />
-          ${record.headers.length > MAX_SHOWN_HEADERS && html`
-            <p class="hint">Export the record to see all ${format.count(record.headers.length, 'header')}.</p>`}
-        </section>`}
+      ${record.headers.length > 0 && html`<${Headers} headers=${record.headers} />`}
     </div>
     <footer class="dialog-footer">
       <${ActionButton} dialog=${ResendDialog} props=${{ topic, record, onProduced }}>Resend<//>
@@ -222,9 +242,9 @@ export function ProduceDialog({ topic, onProduced }) {
         placeholder=${value.encoding ? 'JSON, which is encoded with the latest schema' : ''}
         ...${value.field('text')} />
       <${DataFormat} of=${value} more=${[['null', 'Null (tombstone)']]} />
+      ${isTombstone && html`<${TombstoneNotice} />`}
       <${Input} label="Partition" type="number" min="0" max=${2 ** 31 - 1} placeholder="Automatic"
         ...${field('partition')} />
       <${Pairs} noun="Header" ...${field('headers')} />
-      ${isTombstone && html`<${TombstoneNotice} />`}
     <//>`;
 }

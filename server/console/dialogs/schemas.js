@@ -18,17 +18,25 @@ async function resolveReference([name, target]) {
   return { name, subject, version: (await request('GET', registry.versionPath(subject, version))).version };
 }
 
-/** In a small window, the form pushes the verdict out of sight. */
-const reveal = (element) => element && requestAnimationFrame(() => element.scrollIntoView({ block: 'nearest' }));
+/** The registry reports a schema that it cannot parse as an incompatible one, with a message that begins like this. */
+const INVALID = 'Invalid schema: ';
 
-const Verdict = ({ plan: { is_compatible, messages = [] } }) => html`
-  <div ref=${reveal}>
-    ${is_compatible ? html`<${Notice} tone="ok">The schema is valid and compatible.<//>` : html`
-      <${Notice} tone="danger">
-        <p><strong>The schema is not compatible.</strong></p>
-        ${messages.map((message) => html`<p><${Message} value=${message} /></p>`)}
-      <//>`}
-  </div>`;
+const isInvalid = ({ messages = [] }) => messages.some((message) => message.startsWith(INVALID));
+
+function Verdict({ plan, plan: { is_compatible, messages = [], existing } }) {
+  if (existing) {
+    return html`
+      <${Notice}>
+        <strong>This schema is already version ${existing.version}.</strong> Registering it again adds no version.
+      <//>`;
+  }
+  if (is_compatible) return html`<${Notice} tone="ok">The schema is valid and compatible.<//>`;
+  return html`
+    <${Notice} tone="danger">
+      <p><strong>The schema is ${isInvalid(plan) ? 'invalid' : 'not compatible'}.</strong></p>
+      ${messages.map((message) => html`<p><${Message} value=${message.replace(INVALID, '')} /></p>`)}
+    <//>`;
+}
 
 /** Without `subject`, the user names one. The form starts with the version `latest`. */
 export function RegisterDialog({ subject: given, latest, onRegistered }) {
@@ -44,13 +52,18 @@ export function RegisterDialog({ subject: given, latest, onRegistered }) {
   async function check() {
     const body = { schemaType: type, schema, references: await Promise.all(references.map(resolveReference)) };
     const target = path`/registry/compatibility/subjects/${subject}/versions`;
-    return { ...await request('POST', target, { query: { verbose: true }, body }), body };
+    const verdict = await request('POST', target, { query: { verbose: true }, body });
+    // A caller who may register schemas need not be allowed to read them.
+    const lookUp = () => request('POST', registry.subjectPath(subject), { body })
+      .catch((error) => (error.isTransient ? Promise.reject(error) : null));
+    return { ...verdict, body, existing: isInvalid(verdict) ? null : await lookUp() };
   }
-  async function apply({ body }) {
-    const { id } = await request('POST', `${registry.subjectPath(subject)}/versions`, { body });
+  async function apply({ body, existing }) {
+    const { id, version } = await request('POST', `${registry.subjectPath(subject)}/versions`, { body });
+    if (version === existing?.version) return `The schema is already version ${version} of subject ${subject}.`;
     if (onRegistered) onRegistered();
     else navigate(links.subject(subject));
-    return `Registered the schema with id ${id} under subject ${subject}.`;
+    return `Registered version ${version} of subject ${subject}, with schema id ${id}.`;
   }
   const preview = {
     label: 'Check',
@@ -58,6 +71,7 @@ export function RegisterDialog({ subject: given, latest, onRegistered }) {
     load: check,
     render: (plan) => html`<${Verdict} plan=${plan} />`,
     canApply: (plan) => plan.is_compatible,
+    essence: (plan) => [plan.body, plan.existing?.version ?? null],
   };
   return html`
     <${ActionDialog} title=${given ? 'Register a version' : 'Register a schema'} action="Register" isWide

@@ -63,13 +63,13 @@ function TopicChange({ change }) {
     (text === null ? html`<${Muted}>${absent}<//>` : html`<${ConfigValue} name=${name} value=${text} />`);
   if (rows.length === 0) return html`<${Notice}>The topic already has these settings.<//>`;
   return html`
+    ${change.may_delete_records && html`<${Deletion} maxRecords=${change.max_deleted_records} />`}
+    ${addsPartitions && html`<${Notice}>Most keys will belong to another partition. This cannot be undone.<//>`}
     <${Table} label="Changes" rows=${rows} columns=${[
       textColumn('Setting', '36%', (row) => row.name),
       textColumn('Old', '32%', (row) => row.old, value('None')),
       textColumn('New', '32%', (row) => row.new, value('Default')),
-    ]} />
-    ${addsPartitions && html`<${Notice}>Most keys will belong to another partition. This cannot be undone.<//>`}
-    ${change.may_delete_records && html`<${Deletion} maxRecords=${change.max_deleted_records} />`}`;
+    ]} />`;
 }
 
 /** The dialog that previews and makes the change `body` of a topic. Its children are the fields. */
@@ -80,6 +80,7 @@ function ChangeDialog({ name, body, ...dialog }) {
     load: () => request('PATCH', target, { body: { ...body, dry_run: true } }),
     render: (change) => html`<${TopicChange} change=${change} />`,
     canApply: (change) => change.partitions !== change.old_partitions || change.configs.length > 0,
+    essence: (change) => [change.old_partitions, change.configs, change.may_delete_records],
   };
   const apply = () => request('PATCH', target, { body }).then(() => `Changed topic ${name}.`);
   return html`

@@ -109,12 +109,13 @@ function parseEvent(block) {
     const colon = line.indexOf(': ');
     if (colon > 0) fields.set(line.slice(0, colon), line.slice(colon + 2));
   }
-  return fields.has('data') && { name: fields.get('event'), id: fields.get('id'), data: parseJson(fields.get('data')) };
+  const data = fields.has('data') ? parseJson(fields.get('data')) : null;
+  return fields.size > 0 && { name: fields.get('event'), id: fields.get('id'), data };
 }
 
 /**
  * Reads server-sent events until `signal` aborts or the stream fails, and then throws. EventSource cannot send the CSRF
- * token.
+ * token. An event without `data` only has the id at which the stream can resume.
  */
 export async function stream(target, { query, signal, onOpen, onEvent }) {
   const response = await send('GET', target, { query, signal });

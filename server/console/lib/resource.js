@@ -3,6 +3,7 @@
 // A resource is `{data, error}`. It is loading while it has neither, and stale while it has both.
 
 import { queryString, request } from './api.js';
+import { useKeptState } from './router.js';
 import { isTabHidden, sleep, Store, useLayoutEffect, useRef, useState, useStore } from './ui.js';
 
 /** The pauses between two requests for live values, for lists, and for values that rarely change. */
@@ -22,7 +23,7 @@ const OVERDUE = { status: 408, message: `The node has not responded for ${OVERDU
 
 const LOADING = Object.freeze({ data: null, error: null });
 
-const get = (target, options) => request('GET', target, options);
+export const get = (target, options) => request('GET', target, options);
 
 const changesInProgress = new Store(0);
 
@@ -82,7 +83,7 @@ export function useResource(target, { query, everyMs, timeoutMs, keepsData, read
 }
 
 /** Returns a reader of all pages of a list. The result has a `next_cursor` only if the list is too long for that. */
-const allPagesOf = (read) => async (target, options) => {
+export const allPagesOf = (read) => async (target, options) => {
   const pages = [];
   do {
     const query = { ...options.query, cursor: pages.at(-1)?.next_cursor };
@@ -127,8 +128,8 @@ export function usePagedResource(target, { query, everyMs = SLOW_MS, limit = PAG
 
 /** Returns the text of a search field, its setter, and the text to search for, which follows once typing pauses. */
 export function useSearch() {
-  const [text, setText] = useState('');
-  const [search, setSearch] = useState('');
+  const [text, setText] = useKeptState('search', '');
+  const [search, setSearch] = useState(text);
   useLayoutEffect(() => {
     const timer = setTimeout(() => setSearch(text), SEARCH_DELAY_MS);
     return () => clearTimeout(timer);

@@ -1,7 +1,7 @@
 // Routes in the fragment of the URL.
 
 import { path, queryString } from './api.js';
-import { Store } from './ui.js';
+import { Store, useState } from './ui.js';
 
 /** Returns the decoded segments and the query of a fragment. A malformed one has no segments. */
 function parse(hash) {
@@ -25,6 +25,20 @@ addEventListener('hashchange', update);
 export function navigate(hash) {
   location.hash = hash;
   update();
+}
+
+/** Like `useState`, but the history entry keeps the value under `name`, so that Back and a reload restore it. */
+export function useKeptState(name, initial) {
+  const [value, setValue] = useState(() => history.state?.[name] ?? initial);
+  function keep(next) {
+    setValue(next);
+    try {
+      history.replaceState({ ...history.state, [name]: next }, '');
+    } catch {
+      // Safari limits how often an entry may change.
+    }
+  }
+  return [value, keep];
 }
 
 /** Returns the values of the `:name` segments of `pattern`, or null if `segments` do not match it. */

@@ -1,8 +1,8 @@
 import { Command } from '../components/command.js';
 import { SearchBox } from '../components/form.js';
-import { State, state, stateColumn } from '../components/health.js';
+import { State, stateColumn } from '../components/health.js';
 import { Card, Facts, PageHeader, Stat, Stats } from '../components/layout.js';
-import { mirrorState } from '../components/mirrors.js';
+import { copyState, mirrorState } from '../components/mirrors.js';
 import { Loaded, Notice } from '../components/states.js';
 import { numberColumn, ResourceTable, Table, textColumn } from '../components/table.js';
 import { Message, Muted, Name } from '../components/text.js';
@@ -12,8 +12,6 @@ import * as format from '../lib/format.js';
 import { SLOW_MS, useIfPermitted, usePagedResource, useResource, useSearch } from '../lib/resource.js';
 import { links } from '../lib/router.js';
 import { html } from '../lib/ui.js';
-
-const TONES = { mirroring: 'ok', promoting: 'info', sealing: 'info', writable: 'neutral', stopped: 'danger' };
 
 function Notices({ mirror }) {
   const { problems, promotion_wait, skipped_offsets, stranded_offsets, uncounted, is_paused } = mirror;
@@ -82,16 +80,10 @@ function Stopped({ mirror: { name, stopped, partitions } }) {
     <//>`;
 }
 
-function copyState({ name, state: phase, lag_ms }) {
-  const href = links.explain('topic', name);
-  if (phase === 'mirroring' && lag_ms === null) return state('warning', 'Lag unknown', href);
-  return state(TONES[phase] ?? 'warning', format.capitalize(phase ?? 'ignored'), phase === 'stopped' && href);
-}
-
-const TOPIC_COLUMNS = [
+const topicColumns = (mirror) => [
   textColumn('Topic', '25%', (it) => it.name, (name, it) =>
     html`<${Name} value=${name} href=${it.state && links.topic(name)} />`),
-  stateColumn(copyState),
+  stateColumn((it) => copyState(it, mirror)),
   numberColumn('Partitions', (it) => it.state && it.partitions),
   numberColumn('Lag in offsets', (it) => it.lag_offsets),
   numberColumn('Lag in time', (it) => it.lag_ms, format.duration),
@@ -100,12 +92,12 @@ const TOPIC_COLUMNS = [
     (problem ? html`<${Name} value=${problem} />` : html`<${Muted}>None<//>`)),
 ];
 
-function Topics({ name }) {
+function Topics({ mirror, mirror: { name } }) {
   const [text, setText, search] = useSearch();
   const topics = usePagedResource(path`/mirrors/${name}/topics`, { query: { search } });
   return html`
     <${Card} title="Topics" actions=${html`<${SearchBox} label="Search topics" value=${text} onChange=${setText} />`}>
-      <${ResourceTable} label="Topics" resource=${topics} columns=${TOPIC_COLUMNS} rowKey=${(it) => it.name}
+      <${ResourceTable} label="Topics" resource=${topics} columns=${topicColumns(mirror)} rowKey=${(it) => it.name}
         empty=${search ? 'No topic matches' : 'The mirror has no topics'} />
     <//>`;
 }
@@ -146,6 +138,6 @@ export function MirrorPage({ name, cluster }) {
     <${Loaded} resource=${resource}>${() => html`<${Totals} mirror=${mirror} />`}<//>
     ${mirror && html`
       ${mirror.stopped.length > 0 && html`<${Stopped} mirror=${mirror} />`}
-      <${Topics} name=${name} />
+      <${Topics} mirror=${mirror} />
       <div class="columns uneven"><${Commands} mirror=${mirror} /><${Settings} mirror=${mirror} /></div>`}`;
 }

@@ -186,7 +186,7 @@ export function NodePage({ id, cluster }) {
   const mayChange = node?.roles.includes('broker') && cluster.data?.may_describe_cluster;
   return html`
     <${PageHeader} title=${`Node ${id}`} parent=${['Nodes', '#/nodes']} isStale=${resource.error}
-      status=${node && html`<${State} state=${nodeState(node)} />`}>
+      status=${node && html`<${State} state=${nodeState(node, cluster.data)} />`}>
       ${node && html`<a class="button" href=${links.explain('node', id)}>Explain</a>`}
       ${mayChange && html`
         <${ActionButton} dialog=${node.is_drained ? UndrainDialog : DrainDialog} props=${{ id }}>

@@ -15,7 +15,7 @@ function columns(cluster) {
   const optional = (value) => (value === null ? format.UNKNOWN : html`<${Name} value=${value} />`);
   return [
     column('Node', (node) => node.id, (id) => html`<a class="name" href=${links.node(id)}>Node ${id}</a>`),
-    stateColumn(nodeState),
+    stateColumn((node) => nodeState(node, cluster.data)),
     column('Roles', (node) => node.roles.join(', '), (roles, { id }) => html`
       ${roles} ${id === controller && html`<span class="tag" title="The active controller">active</span>`}`),
     textColumn('Address', '16%', (node) => node.address, optional),

@@ -1,8 +1,8 @@
 import { Command } from '../components/command.js';
 import { ActionButton } from '../components/dialog.js';
 import {
-  AGE_COLUMN, brokersOf, DiskUse, groupState, isBehind, isHealthKnown, isLagPartial, LAG_COLUMN, nodeState, stateColumn,
-  usedShare, useProblems, Verdict,
+  AGE_COLUMN, brokersOf, DiskUse, groupState, isBehind, isHealthKnown, isLagPartial, isLivenessUnknown, LAG_COLUMN,
+  nodeState, stateColumn, usedShare, useProblems, Verdict,
 } from '../components/health.js';
 import { Icon } from '../components/icon.js';
 import { Card, PageHeader, Segments, Stat, Stats } from '../components/layout.js';
@@ -31,12 +31,22 @@ const coverageOf = (overview) =>
 /** The warnings of the overview appear once, at the top of the page. */
 const withoutWarnings = (cluster) => ({ ...cluster, data: cluster.data && { ...cluster.data, warnings: [] } });
 
+function mirrorSummary([first, ...others]) {
+  const subject = others.length > 0 ? `${others.length + 1} mirrors need` : 'A mirror needs';
+  return `${subject} attention. ${first.name}: ${first.text.toLowerCase()}.`;
+}
+
 /** The overview has the verdict on the nodes and partitions. Groups are examined only while one may be behind. */
-function Health({ overview, overview: { healthy, summary } }) {
+function Health({ overview, overview: { healthy, summary }, mirrorFaults }) {
   const lag = useResource(healthy && '/lag', { query: { order: 'age', limit: 1 }, everyMs: SLOW_MS });
   const problems = useProblems(lag.data?.items.some((it) => isBehind(it) || isLagPartial(it)));
-  const tone = !healthy ? 'danger' : problems ? 'warning' : isHealthKnown(overview) ? 'ok' : 'neutral';
-  return html`<${Verdict} tone=${tone} summary=${problems?.summary ?? summary} href=${links.explain()} />`;
+  const verdict = (tone, text) => html`<${Verdict} tone=${tone} summary=${text} href=${links.explain()} />`;
+  const mirrors = mirrorFaults.data?.mirrors ?? [];
+  if (!healthy) return verdict('danger', summary);
+  if (mirrors.length > 0) return verdict('warning', [mirrorSummary(mirrors), problems?.summary].join(' '));
+  if (problems) return verdict('warning', problems.summary);
+  if (mirrorFaults.error) return verdict('neutral', 'The nodes and partitions are healthy. The mirrors cannot be read.');
+  return verdict(isHealthKnown(overview) && mirrorFaults.data ? 'ok' : 'neutral', summary);
 }
 
 function Totals({ overview }) {
@@ -49,9 +59,10 @@ function Totals({ overview }) {
   const internal = overview.internal_partitions;
   const partitions = format.count(overview.counts.partitions - internal, 'partition');
   const upCount = overview.nodes.filter((node) => node.state === 'up').length;
+  const isUpCountPartial = overview.nodes.some((node) => isLivenessUnknown(node, overview));
   return html`
     <${Stats}>
-      <${Stat} label="Nodes up" value=${`${upCount} of ${overview.nodes.length}`}
+      <${Stat} label="Nodes up" value=${`${isUpCountPartial ? '≥ ' : ''}${upCount} of ${overview.nodes.length}`}
         detail=${overview.controller === null ? noController : `Controller: node ${overview.controller}`} />
       <${Stat} label="Topics" value=${format.number(overview.topics)}
         detail=${internal > 0 ? `${partitions}, plus ${format.number(internal)} internal` : partitions} />
@@ -91,7 +102,7 @@ function Disks({ overview }) {
   const worst = disks.sort((a, b) => rank(b) - rank(a)).slice(0, MAX_ROWS);
   const columns = [
     column('Node', (it) => it.node.id, (id) => html`<a class="name" href=${links.node(id)}>Node ${id}</a>`),
-    stateColumn((it) => nodeState(it.node)),
+    stateColumn((it) => nodeState(it.node, overview)),
     column('Disk used', (it) => it.share, (_, { node, dir }) => html`<${DiskUse} nodeId=${node.id} dir=${dir} />`),
     numberColumn('Data', (it) => it.used, format.bytes),
     numberColumn('Free', (it) => it.dir?.free_bytes, format.bytes),
@@ -152,7 +163,7 @@ export function OverviewPage({ cluster }) {
     <${Loaded} resource=${cluster}>
       ${(overview) => html`
         <div class="stack">
-          <${Health} overview=${overview} />
+          <${Health} overview=${overview} mirrorFaults=${cluster.mirrorFaults} />
           ${overview.topics === 0 && !isLimited && html`<${FirstSteps} overview=${overview} />`}
           <${Totals} overview=${overview} />
         </div>`}

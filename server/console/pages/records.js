@@ -2,14 +2,15 @@ import { Command } from '../components/command.js';
 import { ActionButton, openDialog } from '../components/dialog.js';
 import { Input, OFFSET_INPUT, PARTITIONS_INPUT, positionText, Select, TIME_INPUT, useForm } from '../components/form.js';
 import { Badge, Bar, Card, PageHeader } from '../components/layout.js';
-import { Empty, ErrorNotice, Failure, Loading, Spinner, Warnings } from '../components/states.js';
+import { Empty, ErrorNotice, Failure, Loading, Notice, Spinner, Warnings } from '../components/states.js';
 import { column, numberColumn, Table, textColumn } from '../components/table.js';
 import { DataPreview, ProduceDialog, RecordDialog } from '../dialogs/records.js';
 import * as commands from '../lib/commands.js';
 import * as format from '../lib/format.js';
 import { exportRecords, sortText } from '../lib/record-data.js';
 import { isSearch, PAGE_RECORDS, useRecords } from '../lib/record-reader.js';
-import { html, useMemo, useState } from '../lib/ui.js';
+import { useKeptState } from '../lib/router.js';
+import { html, useLayoutEffect, useMemo, useState } from '../lib/ui.js';
 import { TopicTabs } from './topic.js';
 
 const SCOPES = [
@@ -25,6 +26,8 @@ const CONDITIONS = {
 const STARTS = [['newest', 'Newest'], ['earliest', 'Earliest'], ['time', 'Time'], ['offset', 'Offset']];
 const POSITION_INPUTS = { time: { ...TIME_INPUT, label: 'Time' }, offset: { ...OFFSET_INPUT, label: 'Offset' } };
 const ACTIVE_STATUSES = ['reading', 'connecting', 'live'];
+/** The table of a live tail has this many rows at first. */
+const TAIL_ROWS = 1_000;
 
 /** A search among only the newest records would miss most matches, so it starts at the earliest offset instead. */
 const startOf = ({ text, start }) => (text && start === 'newest' ? 'earliest' : start);
@@ -65,18 +68,37 @@ function Records({ topic, records, isPartial, onProduced }) {
       ]} />`;
 }
 
-function progressText({ query, isTail }, { status, records, received, scanned, remaining, skipped }) {
+function progressText({ query, isTail }, { status, received, scanned, remaining }) {
   if (status === 'failed' && received === 0) return '';
   const matches = `${format.number(received)} ${received === 1 ? 'match' : 'matches'}`;
   return [
     isSearch(query) ? matches : format.count(received, 'record'),
-    query.newest && !isTail && 'newest first',
-    received > records.length && `showing the last ${format.number(records.length)}`,
-    skipped > 0 && `${format.number(skipped)} skipped`,
+    (query.newest || isTail) && 'newest first',
     !isTail && isSearch(query) && `${format.count(scanned, 'offset')} searched`,
-    !isTail && status !== 'done' && remaining > 0 && `${format.number(remaining)} remaining`,
+    status !== 'done' && remaining > 0 && `${format.count(remaining, 'offset')} ${isTail ? 'behind' : 'remaining'}`,
     status === 'stopped' && 'stopped',
   ].filter(Boolean).join(' · ');
+}
+
+/** Says which records the list and its export lack. */
+function Omissions({ view: { query, isTail }, reader: { status, records, received, skipped } }) {
+  const reason = isSearch(query)
+    ? 'They were deleted before the search reached them.'
+    : 'The records arrived faster than it could read them, or were deleted. A search skips no records.';
+  return html`
+    ${skipped > 0 && html`
+      <${Notice} tone="warning">
+        <strong>The live tail has skipped ${format.count(skipped, 'offset')}.</strong> ${reason}
+      <//>`}
+    ${received > records.length && html`
+      <${Notice} tone="warning">
+        <strong>The list and its export lack the first ${format.count(received - records.length, 'record')}.</strong>
+        ${' '}The browser keeps only ${format.number(records.length)}. To save all, run the command above.
+      <//>`}
+    ${!isTail && isSearch(query) && ['more', 'stopped'].includes(status) && html`
+      <${Notice}>
+        <strong>The search has not reached the end.</strong> The list and its export have only the matches so far.
+      <//>`}`;
 }
 
 function NoRecords({ view: { query, isTail }, reader: { status, error }, onRetry }) {
@@ -93,14 +115,16 @@ function NoRecords({ view: { query, isTail }, reader: { status, error }, onRetry
 
 function Results({ topic, view, reader, onRetry, onProduced }) {
   const { status, records, scanned, remaining, error } = reader;
-  const mayResume = !view.isTail && (status === 'more' || status === 'stopped');
-  const isPartial = status !== 'done' || view.query.newest || reader.received > records.length;
+  const mayResume = status === 'more' || status === 'stopped';
+  const [tailRows, setTailRows] = useState(TAIL_ROWS);
+  useLayoutEffect(() => setTailRows(TAIL_ROWS), [view]);
+  const rows = useMemo(() => (view.isTail ? records.slice(-tailRows).reverse() : records), [records, view, tailRows]);
+  const isPartial = status !== 'done' || reader.received > rows.length;
   const table = useMemo(
-    () => html`<${Records} topic=${topic} records=${records} isPartial=${isPartial} onProduced=${onProduced} />`,
-    [topic, records, isPartial, view],
+    () => html`<${Records} topic=${topic} records=${rows} isPartial=${isPartial} onProduced=${onProduced} />`,
+    [topic, rows, isPartial, view],
   );
-  const resumeButton = (text) =>
-    html`<button type="button" class="button small" onClick=${reader.resume}>${text}</button>`;
+  const button = (text, onClick) => html`<button type="button" class="button small" onClick=${onClick}>${text}</button>`;
   return html`
     <${Card}>
       <header class="card-header">
@@ -111,26 +135,32 @@ function Results({ topic, view, reader, onRetry, onProduced }) {
         ${status === 'reading' && isSearch(view.query) && html`
           <${Bar} role="progressbar" label="Search progress" share=${scanned / (scanned + remaining)} />`}
         <div class="actions">
-          ${status === 'reading' && html`
-            <button type="button" class="button small" onClick=${reader.stop}>Stop</button>`}
-          ${mayResume && (isSearch(view.query) || status === 'stopped') && resumeButton('Continue')}
-          <button type="button" class="button small" disabled=${records.length === 0}
-            title="Download the listed records as JSON lines"
-            onClick=${() => exportRecords(topic, records)}>Export</button>
+          ${status === 'reading' && button('Stop', reader.stop)}
+          ${mayResume && (isSearch(view.query) || status === 'stopped') && button('Continue', reader.resume)}
+          <button type="button" class="button small" disabled=${records.length === 0} title="Download as JSON lines"
+            onClick=${() => exportRecords(topic, records)}>Export ${format.count(records.length, 'record')}</button>
         </div>
       </header>
+      <${Omissions} view=${view} reader=${reader} />
       <${Warnings} warnings=${reader.warnings} />
       ${(records.length > 0 || status !== 'failed') && html`<${ErrorNotice} error=${error} />`}
       ${records.length > 0 ? table : html`<${NoRecords} view=${view} reader=${reader} onRetry=${onRetry} />`}
-      ${mayResume && records.length > 0 && html`<div class="card-footer">${resumeButton('Load more')}</div>`}
+      ${rows.length < records.length && html`
+        <div class="card-footer">
+          ${button('Show more', () => setTailRows(tailRows + TAIL_ROWS))}
+          <span class="hint">The last ${format.number(rows.length)} of ${format.count(records.length, 'record')}</span>
+        </div>`}
+      ${mayResume && !view.isTail && records.length > 0 && html`
+        <div class="card-footer">${button(view.query.newest ? 'Load older' : 'Load more', reader.resume)}</div>`}
     <//>`;
 }
 
 /** The query of the route can name `partitions` and an `offset` to start at. */
 export function RecordsPage({ name, query: { partitions = '', offset = '' } }) {
-  const [values, field, change] = useForm({
+  const [submitted, keep] = useKeptState('records', {
     text: '', scope: 'all', start: offset ? 'offset' : 'newest', position: offset, partitions,
   });
+  const [values, field, change] = useForm(submitted);
   const query = queryOf(values);
   const [view, setView] = useState({ query, isTail: false });
   const reader = useRecords(name, view);
@@ -138,11 +168,15 @@ export function RecordsPage({ name, query: { partitions = '', offset = '' } }) {
   const positionInput = POSITION_INPUTS[values.start];
   const decode = reader.records.some((it) => it.key_decoded || it.value_decoded);
 
+  function read(isTail) {
+    keep(values);
+    setView({ query, isTail });
+  }
   function onSubmit(event) {
     event.preventDefault();
-    setView({ query, isTail: false });
+    read(false);
   }
-  const toggleTail = () => (isTailing ? reader.stop() : setView({ query, isTail: true }));
+  const toggleTail = () => (isTailing ? reader.stop() : read(true));
   const readAgain = () => setView((old) => ({ ...old }));
   const onProduced = () => view.query.newest && !view.isTail && readAgain();
 

@@ -11,8 +11,8 @@ import * as commands from '../lib/commands.js';
 import { count, identifier, UNKNOWN } from '../lib/format.js';
 import { formatName, readSubjects, useRegistryState } from '../lib/registry.js';
 import { RARE_MS, usePagedResource, useResource, useSearch } from '../lib/resource.js';
-import { links } from '../lib/router.js';
-import { html, useState } from '../lib/ui.js';
+import { links, useKeptState } from '../lib/router.js';
+import { html } from '../lib/ui.js';
 
 const COLUMNS = [
   textColumn('Subject', '60%', (it) => it.name, (name, { isDeleted }) => html`
@@ -36,7 +36,7 @@ const NoSchemas = () => html`
 
 export function SchemasPage() {
   const [text, setText, search] = useSearch();
-  const [deleted, setDeleted] = useState(false);
+  const [deleted, setDeleted] = useKeptState('deleted', false);
   const { state, isWritable } = useRegistryState();
   const options = { query: { search, deleted }, everyMs: RARE_MS, read: readSubjects };
   const subjects = usePagedResource('/registry/subjects', options);

@@ -1,5 +1,5 @@
 import { ActionButton } from '../components/dialog.js';
-import { Checkbox, SearchBox, useForm } from '../components/form.js';
+import { Checkbox, SearchBox } from '../components/form.js';
 import { amountColumn, isMetadataStale, stateColumn, topicState } from '../components/health.js';
 import { Card, PageHeader } from '../components/layout.js';
 import { Empty } from '../components/states.js';
@@ -8,7 +8,7 @@ import { Name } from '../components/text.js';
 import { CreateTopicDialog } from '../dialogs/topics.js';
 import * as format from '../lib/format.js';
 import { usePagedResource, useSearch } from '../lib/resource.js';
-import { links } from '../lib/router.js';
+import { links, useKeptState } from '../lib/router.js';
 import { html } from '../lib/ui.js';
 
 /** With `isPartial`, the sizes and the traffic omit a broker. */
@@ -25,10 +25,11 @@ const columns = (cluster, isPartial) => [
 
 export function TopicsPage({ cluster }) {
   const [text, setText, search] = useSearch();
-  const [filters, field] = useForm({ unhealthy: false, internal: false });
-  const topics = usePagedResource('/topics', { query: { search, ...filters } });
-  const isUnknown = filters.unhealthy && isMetadataStale(cluster);
-  const empty = search || filters.unhealthy
+  const [unhealthy, setUnhealthy] = useKeptState('unhealthy', false);
+  const [internal, setInternal] = useKeptState('internal', false);
+  const topics = usePagedResource('/topics', { query: { search, unhealthy, internal } });
+  const isUnknown = unhealthy && isMetadataStale(cluster);
+  const empty = search || unhealthy
     ? (isUnknown ? 'The unhealthy topics are unknown' : 'No topic matches')
     : html`<${Empty} icon="topics" title="No topics">The list has the topics that you may describe.<//>`;
   const total = format.count(topics.data?.total, 'topic');
@@ -36,8 +37,8 @@ export function TopicsPage({ cluster }) {
     <${PageHeader} title="Topics"><${ActionButton} kind="primary" dialog=${CreateTopicDialog}>Create topic<//><//>
     <div class="toolbar">
       <${SearchBox} label="Search topics" value=${text} onChange=${setText} />
-      <${Checkbox} label="Only unhealthy" ...${field('unhealthy')} />
-      <${Checkbox} label="Include internal" ...${field('internal')} />
+      <${Checkbox} label="Only unhealthy" value=${unhealthy} onChange=${setUnhealthy} />
+      <${Checkbox} label="Include internal" value=${internal} onChange=${setInternal} />
       <span class="hint toolbar-end">${topics.data && format.atLeast(total, isUnknown)}</span>
     </div>
     <${Card}>

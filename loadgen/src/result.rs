@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use anyhow::{Context, Result, ensure};
+use credentials::files::TextFormat;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -710,6 +711,9 @@ pub(crate) enum Saved {
     Sweep(SweepResult),
 }
 
+/// A result has several rows for every second, so that of a long run is large.
+const RESULT_FILE: TextFormat = TextFormat::utf8(512);
+
 impl Saved {
     pub(crate) fn read(path: &Path) -> Result<Saved> {
         let mut rounds = Saved::read_rounds(path)?;
@@ -718,7 +722,8 @@ impl Saved {
     }
 
     pub(crate) fn read_rounds(path: &Path) -> Result<Vec<Saved>> {
-        let mut json: Value = serde_json::from_str(&std::fs::read_to_string(path)?).context("invalid JSON")?;
+        let text = RESULT_FILE.read(path).map_err(anyhow::Error::msg)?;
+        let mut json: Value = serde_json::from_str(&text).context("invalid JSON")?;
         match json.get_mut("rounds").map(Value::take) {
             Some(Value::Array(rounds)) => rounds.into_iter().map(Saved::parse).collect(),
             _ => Ok(vec![Saved::parse(json)?]),

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use anyhow::{Context, Error, Result};
 use clap::{Args, ValueEnum};
 use credentials::client::{self, tls_config};
-use credentials::stores::{Store, Stores, read_file};
+use credentials::files::{first_password, read_file, read_text};
+use credentials::stores::{Store, Stores};
 use engine_client::sasl::{Credentials, Password};
 use engine_client::security::Security;
 use engine_runtime::scram::ScramMechanism;
@@ -61,13 +62,16 @@ impl SecurityArgs {
     }
 
     fn credentials(&self, user: String) -> Result<Credentials> {
-        let text = match &self.password_file {
-            Some(path) => std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?,
+        let password = match &self.password_file {
+            Some(path) => {
+                read_text(path).and_then(|text| first_password(path, &text).map(str::to_owned)).map_err(Error::msg)?
+            }
             None => {
-                std::env::var("LOADGEN_PASSWORD").ok().context("--user needs --password-file or LOADGEN_PASSWORD")?
+                let text = std::env::var("LOADGEN_PASSWORD").ok();
+                let text = text.context("--user needs --password-file or LOADGEN_PASSWORD")?;
+                text.lines().next().unwrap_or_default().to_owned()
             }
         };
-        let password = text.lines().next().unwrap_or_default().to_owned();
         let scram = match self.sasl_mechanism.unwrap_or(Mechanism::ScramSha512) {
             Mechanism::Plain => None,
             Mechanism::ScramSha256 => Some(ScramMechanism::Sha256),

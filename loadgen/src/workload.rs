@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, anyhow, ensure};
 use clap::ValueEnum;
+use credentials::files::read_text;
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value};
@@ -42,7 +43,6 @@ pub(crate) const BUILT_IN: &[(&str, &str)] = built_in![
 const BUILT_IN_MAX_BYTES: u64 = 2_000_000_000;
 /// Maximum number of producers and consumers in one process.
 pub(crate) const MAX_CLIENTS: usize = 10_000;
-const MAX_FILE_BYTES: usize = 1 << 20;
 /// The pairs of keys that set the same value. The first is from the OpenMessaging benchmark, and is in minutes.
 const MINUTE_KEYS: [(&str, &str); 2] = [("testDurationMinutes", "duration"), ("warmupDurationMinutes", "warmup")];
 /// Number of distinct keys, as in the OpenMessaging benchmark.
@@ -167,23 +167,23 @@ impl Workload {
     /// Loads a built-in workload or a file, and replaces the keys in `overrides` with their YAML values.
     pub(crate) fn load(source: &str, overrides: &[(String, String)]) -> Result<Workload> {
         let name = Path::new(source).file_stem().unwrap_or_default().to_string_lossy().into_owned();
-        let (text, max_bytes): (Box<dyn Read>, _) = match built_in(source) {
-            Some(text) => (Box::new(text.as_bytes()), BUILT_IN_MAX_BYTES),
+        let (text, max_bytes) = match built_in(source) {
+            Some(text) => (text.to_owned(), BUILT_IN_MAX_BYTES),
             None => {
-                let unknown =
-                    || format!("{source:?} is neither a built-in workload (see `loadgen list`) nor a readable file");
-                (Box::new(open(Path::new(source)).with_context(unknown)?), 0)
+                let unknown = "is neither a built-in workload (see `loadgen list`) nor a readable file";
+                ensure!(Path::new(source).exists(), "{source:?} {unknown}");
+                (read_text(Path::new(source)).map_err(anyhow::Error::msg)?, 0)
             }
         };
         let load = || {
-            let mut workload = Workload { name, max_bytes, ..Workload::default() }.merge(text, overrides)?;
+            let mut workload = Workload { name, max_bytes, ..Workload::default() }.merge(&text, overrides)?;
             workload.read_payload_file(Path::new(source))?;
             anyhow::Ok(workload)
         };
         load().with_context(|| format!("workload {source}"))
     }
 
-    fn merge(self, text: impl Read, overrides: &[(String, String)]) -> Result<Workload> {
+    fn merge(self, text: &str, overrides: &[(String, String)]) -> Result<Workload> {
         let file = parse_yaml(text)?;
         let file = file.as_object().context("expected lines of the form `key: value`")?;
         for (minutes, key) in MINUTE_KEYS {
@@ -198,7 +198,7 @@ impl Workload {
             set_key(&mut keys, key, value.clone())?;
         }
         for (key, value) in overrides {
-            set_key(&mut keys, key, parse_yaml(value.as_bytes()).with_context(|| format!("--set {key}"))?)?;
+            set_key(&mut keys, key, parse_yaml(value).with_context(|| format!("--set {key}"))?)?;
         }
         let mut workload: Workload = serde_json::from_value(keys.into())?;
         workload.overridden.extend(overrides.iter().map(|(key, _)| key.clone()));
@@ -379,15 +379,12 @@ fn open(path: &Path) -> std::io::Result<std::fs::File> {
     std::fs::File::open(path)
 }
 
-/// Rejects repeated keys, deep nesting and more than [`MAX_FILE_BYTES`].
-fn parse_yaml(text: impl Read) -> Result<Value> {
-    let budget = serde_saphyr::budget! { max_reader_input_bytes: Some(MAX_FILE_BYTES) };
-    let options = serde_saphyr::options! { budget: budget, strict_booleans: true, leading_zero_numbers_as_strings: true, with_snippet: false };
-    let parsed = serde_saphyr::from_reader_with_options(text, options);
-    parsed.map_err(|error| match error {
-        serde_saphyr::Error::IOError { cause, .. } => anyhow!("{cause}; expected up to 1 MiB of text in UTF-8"),
-        _ => anyhow!("{}", error.render_with_formatter(&serde_saphyr::UserMessageFormatter)),
-    })
+/// Rejects repeated keys and deep nesting.
+fn parse_yaml(text: &str) -> Result<Value> {
+    let options =
+        serde_saphyr::options! { strict_booleans: true, leading_zero_numbers_as_strings: true, with_snippet: false };
+    let parsed = serde_saphyr::from_str_with_options(text, options);
+    parsed.map_err(|error| anyhow!("{}", error.render_with_formatter(&serde_saphyr::UserMessageFormatter)))
 }
 
 /// Replaces the value of a known key. Checks the value by itself, so that an error can name the key.
@@ -592,7 +589,7 @@ mod tests {
         let text = "name: 2 topics\ntopics: 2\nkeyDistributor: \"RANDOM_NANO\"\nmessageSize: 1024\n\
             useRandomizedPayloads: true\nrandomBytesRatio: 0.5\nrandomizedPayloadPoolSize: 1000\n\
             producerRate: 1024\nconsumerBacklogSizeGB: 1\ntestDurationMinutes: 5\n";
-        let mut workload = Workload::default().merge(text.as_bytes(), &[("topics".into(), "3".into())]).unwrap();
+        let mut workload = Workload::default().merge(text, &[("topics".into(), "3".into())]).unwrap();
         assert_eq!((workload.topics, workload.warmup.0.as_secs(), workload.duration.0.as_secs()), (3, 60, 300));
         assert!(matches!(workload.producer_settings().format.filler, Filler::PartlyRandom(0.5)));
         let mut fixed = workload.clone();

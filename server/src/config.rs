@@ -33,7 +33,7 @@ use std::path::PathBuf;
 use clap::Args;
 use corelog_broker::logging::{LogFormat, LogLevels, LogSettings};
 use corelog_broker::security::jaas;
-use corelog_broker::security::stores::read_file;
+use credentials::files::TextFormat;
 
 use self::container::ContainerSettings;
 use self::critical::UnreadVariables;
@@ -46,6 +46,7 @@ pub use self::settings::{ConsoleConfig, ConsoleMode, HttpAddress, Settings, form
 pub use self::sizes::{
     MAX_MEMORY_PERCENT, MemorySize, check_address_space, check_descriptors, check_memory, min_memory,
 };
+pub(crate) use self::toml_file::describe_toml_error;
 use self::validation::parse_switch;
 
 /// The broker's flags. All except `--check-config` can also be set as `CORELOG_*` environment variables. All except
@@ -326,8 +327,9 @@ impl Serve {
     ///
     /// # Errors
     /// If the file cannot be read.
-    pub fn read_file(&self) -> Result<Option<Vec<u8>>, String> {
-        let file = self.config.as_deref().map(read_file).transpose();
+    pub fn read_file(&self) -> Result<Option<String>, String> {
+        let format = if self.has_properties_file() { TextFormat::PROPERTIES } else { TextFormat::SETTINGS };
+        let file = self.config.as_deref().map(|path| format.read(path)).transpose();
         file.map_err(|reason| format!("Cannot read the configuration file: {reason}."))
     }
 
@@ -335,10 +337,14 @@ impl Serve {
     ///
     /// # Errors
     /// If `file` is malformed, or the level or the format is invalid.
-    pub fn log_settings(&self, file: Option<&[u8]>) -> Result<LogSettings, String> {
-        let mut entries = self.entries(file)?;
-        let levels = self.log_level.clone().or(entries.remove("log-level")).map(|text| text.parse::<LogLevels>());
-        let format = match self.log_format.clone().or(entries.remove("log-format")).as_deref() {
+    pub fn log_settings(&self, file: Option<&str>) -> Result<LogSettings, String> {
+        let entries = self.entries(file)?;
+        let setting = |name, flag: &Option<String>| match flag {
+            Some(value) => Ok(Some(value.clone())),
+            None => self.resolved_entry(&entries, name),
+        };
+        let levels = setting("log-level", &self.log_level)?.map(|text| text.parse::<LogLevels>());
+        let format = match setting("log-format", &self.log_format)?.as_deref() {
             None | Some("text") => LogFormat::Text,
             Some("json") => LogFormat::Json,
             Some(other) => return Err(format!("--log-format is {other}; expected text or json.")),
@@ -352,7 +358,7 @@ impl Serve {
     ///
     /// # Errors
     /// A message that describes the problem and how to fix it.
-    pub fn settings_for_start(self, file: Option<&[u8]>) -> Result<Settings, String> {
+    pub fn settings_for_start(self, file: Option<&str>) -> Result<Settings, String> {
         Serve { is_starting: !self.check_config, ..self }.settings(file)
     }
 
@@ -367,7 +373,7 @@ impl Serve {
     ///
     /// # Errors
     /// A message that describes the problem and how to fix it.
-    pub fn settings(self, file: Option<&[u8]>) -> Result<Settings, String> {
+    pub fn settings(self, file: Option<&str>) -> Result<Settings, String> {
         // Errors quote invalid values, and any flag can be given a URL by mistake.
         self.build_settings(file).map_err(|message| credentials::urls::without_credentials(&message))
     }

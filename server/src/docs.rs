@@ -18,8 +18,9 @@ The other commands have their own [reference](commands.md).
 
 `--config FILE` reads TOML, or Kafka's format if the name ends in `.properties`. The file can hold broker settings and
 every `serve` flag except `--config`, `--check-config`, `--kafka-image`, `--set` and `--accept-loss`, written without
-the leading dashes. A broker setting can refer to a [config provider](compatibility.md#config-providers), as in
-`${env:NAME}`. Sizes in flags take the suffixes `KiB`, `MiB`, `GiB` and `TiB`.
+the leading dashes. Any value can refer to a [config provider](compatibility.md#config-providers), as in
+`${env:NAME}`. Sizes in flags take the suffixes `KiB`, `MiB`, `GiB` and `TiB`. A node refuses a file that has no
+settings, or that gives one setting different values under two names, such as `rack` and `broker.rack`.
 
 Every `serve` flag except `--check-config` can also be an environment variable, such as `CORELOG_DATA_DIR` for
 `--data-dir`. **Flags override variables, and variables override the file.** An empty variable counts as unset. Separate
@@ -30,6 +31,20 @@ an unknown `CORELOG_*` variable that looks like a setting for security, membersh
 A dynamic setting can be changed without a restart, for example with `kafka-configs.sh`. Key stores and trust stores
 are changed per listener, with the prefix `listener.name.NAME.`. Precedence, from highest to lowest: topic or group
 override, dynamic per-broker value, dynamic cluster-level value, static value (`--set` or the file), default.
+
+## Text files
+
+These rules hold for every text file of `corelog` and `loadgen`. Lines may end in LF or CRLF. A byte order mark selects
+UTF-8 or UTF-16, and is not part of the content.
+
+| File | Encoding without a byte order mark | Size limit |
+|---|---|--:|
+| `.properties` of a broker, a client or a mirror | Latin-1, as in Kafka. Write `ß` as `\\u00df` | 1 MiB |
+| `apply`, `schema register`, `schema check` and `user set` | UTF-8 | 16 MiB |
+| Results of `loadgen` | UTF-8 | 512 MiB |
+| All others | UTF-8 | 1 MiB |
+
+A password file has the password on one line, without a space at either end.
 ";
 
 const COMMANDS_INTRO: &str = "\

@@ -32,6 +32,7 @@ use corelog_broker::security::audit::{Actor, Audit};
 use corelog_broker::security::ineffective;
 use corelog_broker::security::node::Security;
 use corelog_broker::{logging, run};
+use credentials::shell;
 use engine::mirror::NodeMirrors;
 use engine::node::{Message, NodeConfig, node_mailboxes};
 use engine_metadata::brokers::{CLUSTER_LISTENER, Endpoint};
@@ -56,7 +57,8 @@ fn main() -> ExitCode {
         Some(command) => return cli::run(command),
     };
     let outcome = flags.with_environment(std::env::vars_os()).and_then(serve);
-    logging::finish(outcome.as_ref().err().map(|reason| with_period(reason)).as_deref());
+    // The message may quote a setting that has a line break.
+    logging::finish(outcome.as_ref().err().map(|reason| with_period(reason).replace('\n', "\\n")).as_deref());
     if outcome.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -191,8 +193,9 @@ fn start_audit(settings: &Settings, node: &NodeConfig, security: &mut Security) 
 fn warn_if_world_writable(dir: &Path) {
     if dir.metadata().is_ok_and(|it| it.mode() & 0o002 != 0) {
         tracing::warn!(
-            "the data directory {0} is world-writable, so any local user can replace its files; run chmod 700 {0}",
-            dir.display()
+            "the data directory {} is world-writable, so any local user can replace its files; run chmod 700 {}",
+            dir.display(),
+            shell::last_operand(&dir.to_string_lossy())
         );
     }
 }

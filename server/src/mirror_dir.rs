@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use corelog_broker::addresses::host_and_port;
-use credentials::client::{Credentials, Sasl};
+use credentials::client::{self, Credentials, Sasl};
+use credentials::files::TextFormat;
 use credentials::properties::{self, Configs};
-use credentials::stores::read_file;
 use engine::mirror::{SourceConfig, SourceConfigs};
 use engine_client::sasl::Password;
 use engine_client::security::Security;
@@ -61,9 +61,9 @@ impl SourceConfigs for MirrorDir {
         // A valid name has no slash, so the file is inside the directory.
         check_name(name).map_err(|_| "the name of the mirror is invalid")?;
         let path = self.dir.join(format!("{name}.properties"));
-        let bytes = read_file(&path).map_err(|reason| {
+        let text = TextFormat::PROPERTIES.read(&path).map_err(|reason| {
             format!(
-                "the {reason}; every broker needs this file, with the source's bootstrap.servers and its TLS and SASL \
+                "{reason}; every broker needs this file, with the source's bootstrap.servers and its TLS and SASL \
                  settings"
             )
         })?;
@@ -77,14 +77,14 @@ impl SourceConfigs for MirrorDir {
             }
             self.is_insecure
         };
-        parse(&bytes, may_expose).map_err(|reason| format!("the file {} is invalid: {reason}", path.display()))
+        parse(&text, may_expose).map_err(|reason| format!("the file {} is invalid: {reason}", path.display()))
     }
 }
 
 /// Calls `may_expose` if the settings send a secret without TLS.
-fn parse(bytes: &[u8], may_expose: impl Fn() -> bool) -> Result<SourceConfig, String> {
+fn parse(text: &str, may_expose: impl Fn() -> bool) -> Result<SourceConfig, String> {
     let clause = |reason: String| reason.trim_end_matches('.').to_owned();
-    let configs = properties::parse(bytes).map_err(clause)?;
+    let configs = properties::parse_config(text)?;
     let bootstrap = bootstrap_servers(&configs)?;
     let Credentials { tls, sasl } = Credentials::from_configs(&configs).map_err(clause)?;
     if matches!(&sasl, Some(Sasl::OAuth(source)) if source.is_insecure()) && !may_expose() {
@@ -98,17 +98,9 @@ fn parse(bytes: &[u8], may_expose: impl Fn() -> bool) -> Result<SourceConfig, St
 }
 
 fn bootstrap_servers(configs: &Configs) -> Result<Vec<(String, u16)>, String> {
-    let parse = |entry: &str| {
-        // Kafka's clients ignore a prefix such as SASL_SSL://.
-        let address = entry.split_once("://").map_or(entry, |(_, address)| address);
-        // Errors name the host, so it must not be USER:PASSWORD@HOST, or the rest of a line that has been continued.
-        let is_legal = |c: char| c.is_ascii_alphanumeric() || "-._:%".contains(c);
-        host_and_port(address).filter(|(host, _)| host.chars().all(is_legal))
-    };
-    let list = configs.get("bootstrap.servers").map_or("", String::as_str);
-    let servers: Option<Vec<_>> = list.split(',').map(str::trim).filter(|it| !it.is_empty()).map(parse).collect();
+    let servers = client::bootstrap_servers(configs).filter(|servers| !servers.is_empty());
     servers
-        .filter(|servers| !servers.is_empty())
+        .and_then(|servers| servers.iter().map(|server| host_and_port(server)).collect())
         .ok_or_else(|| "set bootstrap.servers to some of the source's brokers, as HOST:PORT,HOST:PORT".to_owned())
 }
 
@@ -120,7 +112,7 @@ mod tests {
     fn a_file_has_addresses_and_credentials() {
         let file = "bootstrap.servers=a:1, SASL_PLAINTEXT://[::1]:2,\nsecurity.protocol=SASL_PLAINTEXT\n\
                     sasl.mechanism=PLAIN\nsasl.jaas.config=PlainLoginModule required username=a password=hunter2;";
-        let config = parse(file.as_bytes(), || false).unwrap();
+        let config = parse(file, || false).unwrap();
         assert_eq!(config.bootstrap, [("a".to_owned(), 1), ("::1".to_owned(), 2)]);
         assert_eq!(config.security.protocol(), "SASL_PLAINTEXT");
     }
@@ -132,9 +124,9 @@ mod tests {
             ("bootstrap.servers=a:hunter2@b:1", "bootstrap.servers"),
             ("bootstrap.servers=a:1\nsecurity.protocol=hunter2", "security.protocol"),
             ("bootstrap.servers=a:1\nsecurity.protocol=SASL_PLAINTEXT\nsasl.jaas.config=hunter2", "sasl.mechanism"),
-            ("bootstrap.servers=a:1\npassword=\\uhunter2", "Line 2"),
+            ("bootstrap.servers=a:1\npassword=\\uhunter2", "line 2"),
         ] {
-            let error = parse(file.as_bytes(), || false).err().unwrap();
+            let error = parse(file, || false).err().unwrap();
             assert!(error.contains(expected) && !error.contains("hunter2"), "{file}: {error}");
         }
     }

@@ -182,14 +182,13 @@ impl RemoteConfig {
         client.map_err(|error| endpoint::without_credentials(&error.to_string()))
     }
 
-    #[expect(clippy::disallowed_methods, reason = "runs at startup and on the store's own threads")]
     fn options(&self) -> Result<ClientOptions, String> {
         let is_plain = self.endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
         let mut options = ClientOptions::new().with_allow_http(is_plain).with_timeout_disabled();
         if let Some(path) = &self.ca {
             let unreadable =
                 |error: &dyn std::fmt::Display| format!("cannot read --remote-ca {}: {error}", path.display());
-            let pem = std::fs::read(path).map_err(|error| unreadable(&error))?;
+            let pem = credentials::files::read_file(path).map_err(|reason| format!("--remote-ca: {reason}"))?;
             let certificates = Certificate::from_pem_bundle(&pem).map_err(|error| unreadable(&error))?;
             if certificates.is_empty() {
                 return Err(unreadable(&"the file has no PEM certificate"));

@@ -11,7 +11,7 @@ use rustls::{ClientConfig, RootCertStore};
 use crate::jaas::LoginModule;
 use crate::oauth::TokenSource;
 use crate::properties::{self, Configs};
-use crate::stores::{StoreConfigs, Stores, read_file};
+use crate::stores::{StoreConfigs, Stores};
 use crate::trust;
 
 /// The TLS and SASL settings of a client. The default is plaintext without authentication.
@@ -46,15 +46,13 @@ impl Credentials {
     /// # Errors
     /// If a file cannot be read, or a setting is missing or invalid.
     pub fn read(path: &Path) -> Result<Credentials, String> {
-        Credentials::read_with_configs(path).map(|(credentials, _)| credentials)
+        Credentials::from_file(path, &read_configs(path)?)
     }
 
-    /// Like [`Credentials::read`], but also returns all settings of the file.
-    pub(crate) fn read_with_configs(path: &Path) -> Result<(Credentials, Configs), String> {
-        let configs = properties::parse(&read_file(path)?)?;
-        let credentials = Credentials::from_configs(&configs)
-            .map_err(|reason| format!("Invalid client configuration file {}: {reason}", path.display()))?;
-        Ok((credentials, configs))
+    /// Like [`Credentials::from_configs`], for the settings of the file at `path`.
+    pub(crate) fn from_file(path: &Path, configs: &Configs) -> Result<Credentials, String> {
+        Credentials::from_configs(configs)
+            .map_err(|reason| format!("Invalid client configuration file {}: {reason}", path.display()))
     }
 
     /// Takes the settings of a Kafka client, and reads the stores that they name. Other settings are ignored.
@@ -75,6 +73,31 @@ impl Credentials {
         });
         Ok(Credentials { tls: tls.transpose()?, sasl: sasl.transpose()? })
     }
+}
+
+pub(crate) fn read_configs(path: &Path) -> Result<Configs, String> {
+    properties::read(path).map_err(|reason| format!("Cannot use the client configuration: {reason}"))
+}
+
+/// Returns the entries of `bootstrap.servers` as `HOST:PORT`; none if the setting is missing or empty. Returns `None` if
+/// an entry is malformed.
+pub fn bootstrap_servers(configs: &Configs) -> Option<Vec<String>> {
+    let parse = |entry: &str| {
+        // Kafka's clients ignore a prefix such as SASL_SSL://.
+        let address = entry.split_once("://").map_or(entry, |(_, address)| address);
+        // Errors name the host, so it must not be USER:PASSWORD@HOST, or the rest of a line that has been continued.
+        let is_legal = |c: char| c.is_ascii_alphanumeric() || "-._:%[]".contains(c);
+        (is_address(address) && address.chars().all(is_legal)).then(|| address.to_owned())
+    };
+    let list = configs.get("bootstrap.servers").map_or("", String::as_str);
+    list.split(',').map(str::trim).filter(|entry| !entry.is_empty()).map(parse).collect()
+}
+
+/// Returns true if `text` has the form `HOST:PORT`.
+pub(crate) fn is_address(text: &str) -> bool {
+    text.rsplit_once(':').is_some_and(|(host, port)| {
+        !host.trim_matches(['[', ']']).is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
+    })
 }
 
 fn password(configs: &Configs) -> Option<Password> {

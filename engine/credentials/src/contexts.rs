@@ -8,8 +8,8 @@ use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
 
+use crate::files::read_text;
 use crate::spelling::did_you_mean;
-use crate::stores::read_file;
 
 /// The address and credentials of a cluster.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -42,7 +42,7 @@ impl Contexts {
     /// If the file cannot be read or is invalid.
     pub fn read() -> Result<Contexts, String> {
         let Some(path) = path().filter(|path| path.exists()) else { return Ok(Contexts::default()) };
-        serde_json::from_slice(&read_file(&path)?)
+        serde_json::from_str(&read_text(&path)?)
             .map_err(|error| format!("The file {} is invalid: {error}. Correct or delete it", path.display()))
     }
 

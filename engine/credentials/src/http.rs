@@ -12,7 +12,8 @@ use reqwest::{Client, RequestBuilder, StatusCode, Url};
 use rustls::pki_types::CertificateDer;
 use rustls::{ClientConfig, RootCertStore};
 
-use crate::stores::MAX_FILE_BYTES;
+/// The size limit of a response, such as a token or a set of signing keys.
+const MAX_BODY_BYTES: u64 = 1 << 20;
 use crate::urls::without_credentials;
 
 /// Time limit of a request, from the DNS lookup to the end of the body.
@@ -46,8 +47,8 @@ pub(crate) fn send(
         let mut response = build(client(url, ca_certificates)?).send().await?;
         let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await? {
-            if (body.len() + chunk.len()) as u64 > MAX_FILE_BYTES {
-                return Err(format!("the document is larger than the limit of {MAX_FILE_BYTES} bytes").into());
+            if (body.len() + chunk.len()) as u64 > MAX_BODY_BYTES {
+                return Err(format!("the document is larger than the limit of {MAX_BODY_BYTES} bytes").into());
             }
             body.extend_from_slice(&chunk);
         }

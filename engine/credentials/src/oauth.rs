@@ -11,10 +11,11 @@ use rustls::pki_types::CertificateDer;
 use serde_json::Value;
 use url::form_urlencoded;
 
+use crate::files::read_text;
 use crate::http;
 use crate::jaas::LoginModule;
 use crate::properties::Configs;
-use crate::stores::{StoreConfigs, Stores, read_file};
+use crate::stores::{StoreConfigs, Stores};
 
 const ENDPOINT: &str = "sasl.oauthbearer.token.endpoint.url";
 /// The assumed lifetime of a token if the provider states none.
@@ -107,7 +108,7 @@ impl TokenSource {
     fn fetch(&self) -> Result<(String, Duration), String> {
         if self.url.scheme() == "file" {
             let path = self.url.to_file_path().map_err(|()| "the URL is not an absolute path")?;
-            return Ok((String::from_utf8_lossy(&read_file(&path)?).trim().to_owned(), Duration::ZERO));
+            return Ok((read_text(&path)?.trim().to_owned(), Duration::ZERO));
         }
         let mut form = form_urlencoded::Serializer::new(String::new());
         form.append_pair("grant_type", "client_credentials")

@@ -1,55 +1,141 @@
 //! Parses Java properties files, the format of Kafka's broker and client configurations.
+//!
+//! The grammar is that of `java.util.Properties.load`. The crate `java-properties` differs from it in comments and at
+//! the end of a file. `engine/credentials/tests/java.rs` compares this parser with Java's.
 
 use std::collections::BTreeMap;
+use std::path::Path;
 
-use java_properties::{LineContent, PropertiesIter};
+use crate::files::{self, TextFormat};
 
 /// Config values, keyed by their Kafka names.
 pub type Configs = BTreeMap<String, String>;
 
-/// Parses the Java properties format: Latin-1 with `\uXXXX` escapes.
-///
-/// # Errors
-/// A message with the number of the malformed line.
-pub fn parse(bytes: &[u8]) -> Result<Configs, String> {
-    // The parser's own decoder panics if the file ends within a character.
-    parse_text(&encoding_rs::WINDOWS_1252.decode(bytes).0)
+/// The characters that Java's format treats as white space.
+const BLANKS: [char; 3] = [' ', '\t', '\x0c'];
+
+/// One entry of a file.
+struct Entry {
+    /// The number of the line on which the entry begins.
+    line: usize,
+    name: String,
+    value: String,
+    /// Whether `=` or `:` follows the name, and not just a blank.
+    has_separator: bool,
 }
 
-/// Like [`parse`], for text that is already decoded.
+/// Reads the configuration file of a broker or a client.
+///
+/// # Errors
+/// A clause with the name of the file, if the file is unreadable or [`parse_config`] fails.
+pub fn read(path: &Path) -> Result<Configs, String> {
+    let configs = parse_config(&TextFormat::PROPERTIES.read(path)?);
+    configs.map_err(|reason| format!("file {} is invalid: {reason}", path.display()))
+}
+
+/// Parses `text` as Java does, and trims the values as Kafka does. Of two entries with one name, the later counts.
+///
+/// # Errors
+/// A clause with the number of the malformed line.
+pub fn parse(text: &str) -> Result<Configs, String> {
+    Ok(entries(text)?.into_iter().map(|entry| (entry.name, entry.value)).collect())
+}
+
+/// Like [`parse`], but refuses a line such as `export ssl.client.auth=required`. To Java, that line sets `export`.
 ///
 /// # Errors
 /// As [`parse`].
-pub fn parse_text(text: &str) -> Result<Configs, String> {
-    read(PropertiesIter::new_with_encoding(text.as_bytes(), encoding_rs::UTF_8))
+pub fn parse_config(text: &str) -> Result<Configs, String> {
+    let hides_setting = |Entry { name, value, has_separator, .. }: &Entry| {
+        let is_dotted_name = |it: &str| {
+            it.contains('.') && it.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+        };
+        let inner = value.split_once('=').map(|(inner, _)| inner.trim_end());
+        !has_separator && inner.is_some_and(|inner| name == "export" || !name.contains('.') && is_dotted_name(inner))
+    };
+    match entries(text)?.into_iter().find(hides_setting) {
+        Some(Entry { line, .. }) => {
+            Err(format!("line {line} has a word such as `export` before the name of its setting; expected NAME=VALUE"))
+        }
+        None => parse(text),
+    }
 }
 
 /// Returns the number of the line on which each setting of a valid file begins.
-pub fn line_numbers(bytes: &[u8]) -> BTreeMap<String, usize> {
-    let text = encoding_rs::WINDOWS_1252.decode(bytes).0;
-    let lines = PropertiesIter::new_with_encoding(text.as_bytes(), encoding_rs::UTF_8).map_while(Result::ok);
-    let numbered = lines.filter_map(|line| match line.content() {
-        LineContent::KVPair(name, _) => Some((name.clone(), line.line_number())),
-        LineContent::Comment(_) => None,
-    });
-    numbered.collect()
+pub fn line_numbers(text: &str) -> BTreeMap<String, usize> {
+    entries(text).into_iter().flatten().map(|entry| (entry.name, entry.line)).collect()
 }
 
-fn read(mut lines: PropertiesIter<&[u8]>) -> Result<Configs, String> {
-    let mut configs = Configs::new();
-    let read = lines.read_into(|name, value| drop(configs.insert(name, value.trim().to_owned())));
-    read.map(|()| configs).map_err(|error| {
-        format!("Line {} of the configuration file is not in Java properties format.", error.line_number().unwrap_or(0))
-    })
+/// Trims a value like Java's `String.trim`. `str::trim` would also cut U+0085 and U+00A0, which are the second bytes of
+/// `Å` and `à` when a file in UTF-8 is read as Latin-1.
+pub fn trim(value: &str) -> &str {
+    value.trim_matches(|c| c <= ' ')
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+fn entries(text: &str) -> Result<Vec<Entry>, String> {
+    let entry = |(line, text): (usize, String)| {
+        let (name, rest) = split(&text);
+        let value = rest.strip_prefix(['=', ':']);
+        let has_separator = value.is_some();
+        let (name, value) = unescape(name)
+            .zip(unescape(value.unwrap_or(rest)))
+            .ok_or_else(|| format!("line {line} has \\u without four hexadecimal digits; write a backslash as \\\\"))?;
+        Ok(Entry { line, name, value: trim(&value).to_owned(), has_separator })
+    };
+    logical_lines(text).into_iter().map(entry).collect()
+}
 
-    #[test]
-    fn a_file_may_end_within_a_character() {
-        assert_eq!(parse(b"a=\xe9").expect("Latin-1 is valid")["a"], "\u{e9}");
-        assert_eq!(parse(b"\xfe\xff\0a\0=\0").expect("the rest is replaced")["a"], "\u{fffd}");
+/// Drops comments and blank lines, and joins each line that ends in an unescaped backslash with the next.
+fn logical_lines(text: &str) -> Vec<(usize, String)> {
+    let mut lines: Vec<(usize, String)> = Vec::new();
+    let mut is_continued = false;
+    for (number, line) in (1..).zip(files::lines(text)) {
+        let line = line.trim_start_matches(BLANKS);
+        let ends_in_escape = line.bytes().rev().take_while(|byte| *byte == b'\\').count() % 2 == 1;
+        let content = &line[..line.len() - usize::from(ends_in_escape)];
+        match lines.last_mut() {
+            Some((_, joined)) if is_continued => joined.push_str(content),
+            _ if content.is_empty() || content.starts_with(['#', '!']) => continue,
+            _ => lines.push((number, content.to_owned())),
+        }
+        is_continued = ends_in_escape;
     }
+    lines
+}
+
+/// Splits a logical line before the first unescaped `=`, `:` or blank.
+fn split(line: &str) -> (&str, &str) {
+    let mut is_escaped = false;
+    let end = line.find(|c| {
+        let ends_name = !is_escaped && (c == '=' || c == ':' || BLANKS.contains(&c));
+        is_escaped = !is_escaped && c == '\\';
+        ends_name
+    });
+    let (name, rest) = line.split_at(end.unwrap_or(line.len()));
+    (name, rest.trim_start_matches(BLANKS))
+}
+
+/// Resolves the escapes. Half of a surrogate pair becomes `?`, as it does when Java sends the text in UTF-8.
+fn unescape(text: &str) -> Option<String> {
+    let mut units = Vec::new();
+    let mut chars = text.chars();
+    while let Some(first) = chars.next() {
+        let resolved = match first {
+            '\\' => match chars.next()? {
+                'u' => {
+                    let code = (0..4).try_fold(0, |code, _| Some(code * 16 + chars.next()?.to_digit(16)?))?;
+                    units.push(code as u16);
+                    continue;
+                }
+                'f' => '\x0c',
+                'n' => '\n',
+                'r' => '\r',
+                't' => '\t',
+                other => other,
+            },
+            other => other,
+        };
+        units.extend_from_slice(resolved.encode_utf16(&mut [0; 2]));
+    }
+    Some(char::decode_utf16(units).map(|decoded| decoded.unwrap_or('?')).collect())
 }

@@ -9,7 +9,6 @@ mod jks;
 mod pem;
 mod pkcs12;
 
-use std::io::Read;
 use std::path::Path;
 
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
@@ -18,11 +17,8 @@ use rustls::sign::CertifiedKey;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 pub use self::pkcs12::encode as encode_pkcs12;
-use crate::properties::Configs;
-
-/// Maximum size in bytes of a key, certificate or configuration file. Even a bundle of all public CAs is only about 256
-/// KiB.
-pub const MAX_FILE_BYTES: u64 = 1 << 20;
+use crate::files::read_file;
+use crate::properties::{self, Configs};
 
 /// The configs that define the keystore and truststore. No other security configs can change at runtime.
 pub const CONFIGS: [&str; 10] = [
@@ -52,7 +48,7 @@ pub trait StoreConfigs: Sized {
 
 impl StoreConfigs for &Configs {
     fn text(&self, name: &str) -> Option<&str> {
-        self.get(name).map(|value| value.trim()).filter(|value| !value.is_empty())
+        self.get(name).map(|value| properties::trim(value)).filter(|value| !value.is_empty())
     }
 
     fn level_with(&self, names: &[&str]) -> Option<Self> {
@@ -291,33 +287,4 @@ fn certify(key: &PrivateKeyDer<'_>, certificates: &[CertificateDer<'static>]) ->
     }
     let chain = chain.into_iter().map(|(der, _)| der.clone()).collect();
     Ok(CertifiedKey::new(chain, key.clone()))
-}
-
-/// Reads a whole file of at most 1 MiB.
-///
-/// # Errors
-/// If the file cannot be read or is too large.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "operator-provided files are read before the cores start or on a separate thread"
-)]
-pub fn read_file(path: &Path) -> Result<Vec<u8>, String> {
-    let mut bytes = Vec::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES + 1).read_to_end(&mut bytes));
-    match read {
-        Err(error) => Err(format!("file {} cannot be read: {error}", path.display())),
-        Ok(read) if read as u64 > MAX_FILE_BYTES => Err(format!(
-            "file {} is larger than 1 MiB, the limit for certificate, key and credential files",
-            path.display()
-        )),
-        Ok(_) => Ok(bytes),
-    }
-}
-
-/// Reads a whole UTF-8 text file of at most 1 MiB.
-///
-/// # Errors
-/// If the file cannot be read, is too large or is not UTF-8.
-pub fn read_text(path: &Path) -> Result<String, String> {
-    String::from_utf8(read_file(path)?).map_err(|_| format!("file {} is not UTF-8", path.display()))
 }

@@ -1,10 +1,12 @@
 //! Chooses the cluster that a command-line tool connects to, from its flags, the environment and the contexts.
 
-use std::path::PathBuf;
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use clap::Args;
 
-use crate::client::Credentials;
+use crate::client::{self, Credentials};
 use crate::contexts::Contexts;
 use crate::properties::Configs;
 
@@ -14,18 +16,21 @@ const DEFAULT_BOOTSTRAP: &str = "127.0.0.1:9092";
 #[expect(missing_docs, reason = "clap would show the comment")]
 #[derive(Debug, Clone, Default, Args)]
 pub struct ClusterFlags {
-    /// Brokers to connect to; the first reachable one is used. Also read from CORELOG_BOOTSTRAP or the context
-    /// [default: 127.0.0.1:9092]
+    /// Brokers to connect to; the first reachable one is used. Also read from CORELOG_BOOTSTRAP, --command-config or
+    /// the context [default: 127.0.0.1:9092]
     #[arg(long, short, global = true, value_name = "HOST:PORT,...", value_delimiter = ',')]
     #[arg(value_parser = parse_address)]
     pub bootstrap_server: Vec<String>,
-    /// Kafka client properties file with the TLS and SASL settings. Also read from
+    /// Kafka client properties file with the TLS and SASL settings, and optionally bootstrap.servers. Also read from
     /// CORELOG_COMMAND_CONFIG or the context
     #[arg(long, global = true, value_name = "FILE")]
     pub command_config: Option<PathBuf>,
     /// Saved cluster to use in place of the current one; see corelog context. Also read from CORELOG_CONTEXT
     #[arg(long, global = true, value_name = "CONTEXT")]
     pub context: Option<String>,
+    /// The file of `--command-config`, or else of `CORELOG_COMMAND_CONFIG`.
+    #[arg(skip)]
+    named_file: CachedConfigs,
 }
 
 /// A cluster to connect to.
@@ -40,12 +45,26 @@ pub struct Target {
     pub context: Option<String>,
 }
 
+/// The settings of the client properties file, once it has been read. A pipe can be read only once.
+#[derive(Clone, Default)]
+struct CachedConfigs(OnceLock<Result<Configs, String>>);
+
+impl CachedConfigs {
+    fn read(&self, path: &Path) -> Result<Configs, String> {
+        self.0.get_or_init(|| client::read_configs(path)).clone()
+    }
+}
+
+/// Omits the settings, which include secrets.
+impl fmt::Debug for CachedConfigs {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("CachedConfigs").finish_non_exhaustive()
+    }
+}
+
 fn parse_address(text: &str) -> Result<String, String> {
-    let is_valid = |(host, port): (&str, &str)| {
-        !host.trim_matches(['[', ']']).is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
-    };
-    match text.rsplit_once(':').is_some_and(is_valid) {
-        true => Ok(text.to_owned()),
+    match client::is_address(text.trim()) {
+        true => Ok(text.trim().to_owned()),
         false => Err(format!("expected HOST:PORT, such as {DEFAULT_BOOTSTRAP}")),
     }
 }
@@ -58,31 +77,49 @@ fn variable(name: &str) -> Option<String> {
 impl ClusterFlags {
     /// Returns the selected cluster.
     ///
-    /// The address comes from `-b`, `--context`, `CORELOG_BOOTSTRAP`, `CORELOG_CONTEXT` or the current context, in this
-    /// order. The credentials of a context go to another address only if `--context` names it.
+    /// The address comes from `-b`, `--context`, `CORELOG_BOOTSTRAP`, the file of `--command-config`, `CORELOG_CONTEXT`,
+    /// the file of `CORELOG_COMMAND_CONFIG` or the current context, in this order. The credentials of a context go to
+    /// another address only if `--context` names it.
     ///
     /// # Errors
     /// If the context does not exist, or a file cannot be read or is invalid.
     pub fn resolve(&self) -> Result<Target, String> {
-        let from_environment = variable("CORELOG_BOOTSTRAP").or_else(|| variable("CORELOG_BOOTSTRAP_SERVER"));
-        let has_address = !self.bootstrap_server.is_empty() || from_environment.is_some();
+        let context_in_environment = variable("CORELOG_CONTEXT");
+        let file_in_environment = variable("CORELOG_COMMAND_CONFIG").map(PathBuf::from);
+        let mut bootstrap = self.bootstrap_server.clone();
+        if bootstrap.is_empty() && self.context.is_none() {
+            let list = variable("CORELOG_BOOTSTRAP").or_else(|| variable("CORELOG_BOOTSTRAP_SERVER"));
+            bootstrap = match (list, &self.command_config, &file_in_environment) {
+                (Some(list), ..) => list.split(',').map(|address| address.trim().to_owned()).collect(),
+                (None, Some(file), _) => self.addresses_in(file)?,
+                (None, None, Some(file)) if context_in_environment.is_none() => self.addresses_in(file)?,
+                (None, None, _) => Vec::new(),
+            };
+        }
         let mut name = None;
         let mut context = None;
-        if self.context.is_some() || !has_address {
+        if self.context.is_some() || bootstrap.is_empty() {
             let all = Contexts::read()?;
-            name = self.context.clone().or_else(|| variable("CORELOG_CONTEXT")).or_else(|| all.current.clone());
+            name = self.context.clone().or(context_in_environment).or_else(|| all.current.clone());
             context = all.select(name.as_deref())?;
         }
-        let bootstrap = match &context {
-            _ if !self.bootstrap_server.is_empty() => self.bootstrap_server.clone(),
-            Some(context) => context.bootstrap.clone(),
-            None => from_environment.as_deref().unwrap_or(DEFAULT_BOOTSTRAP).split(',').map(str::to_owned).collect(),
-        };
-        let file = self.command_config.clone().or_else(|| context?.command_config);
-        let file = file.or_else(|| variable("CORELOG_COMMAND_CONFIG").map(PathBuf::from));
-        let (credentials, configs) =
-            file.as_deref().map(Credentials::read_with_configs).transpose()?.unwrap_or_default();
-        Ok(Target { bootstrap, credentials, configs, context: name })
+        if bootstrap.is_empty() {
+            bootstrap = context.as_ref().map_or(vec![DEFAULT_BOOTSTRAP.to_owned()], |it| it.bootstrap.clone());
+        }
+        let (file, configs) =
+            match (&self.command_config, context.and_then(|it| it.command_config), file_in_environment) {
+                (Some(file), ..) => (file.clone(), self.named_file.read(file)?),
+                (None, Some(file), _) => (file.clone(), client::read_configs(&file)?),
+                (None, None, Some(file)) => (file.clone(), self.named_file.read(&file)?),
+                (None, None, None) => (PathBuf::new(), Configs::new()),
+            };
+        Ok(Target { bootstrap, credentials: Credentials::from_file(&file, &configs)?, configs, context: name })
+    }
+
+    fn addresses_in(&self, file: &Path) -> Result<Vec<String>, String> {
+        client::bootstrap_servers(&self.named_file.read(file)?).ok_or_else(|| {
+            format!("bootstrap.servers in the file {} is invalid; expected HOST:PORT,HOST:PORT", file.display())
+        })
     }
 
     /// Returns the flags that were given, with their values, for a command that the operator may run next.

@@ -39,7 +39,7 @@ fuzz_target!(init: LazyLock::force(&SASL), |data: &[u8]| {
         5 => drop(LoginModule::parse(&text)),
         6 if first.len() < 200 => drop(MappingRules::parse(first).map(|rules| rules.user(second))),
         7 => drop(CertificateInfo::parse(&data.into())),
-        8 => drop(credentials::properties::parse(data)),
+        8 => drop(credentials::properties::parse_config(&text)),
         _ => drop(Stores { keys: Some(Store::new(data)), ..Stores::default() }.certified_key()),
     }
 });

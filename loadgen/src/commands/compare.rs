@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Error, Result, ensure};
+use credentials::files::read_text;
 
 use super::Status;
 use crate::cli::{CompareArgs, RankArgs};
@@ -46,7 +47,7 @@ fn protect_results(args: &CompareArgs) -> Result<()> {
 
 /// Fails, after the reports, if a round of any plan has failed.
 pub(crate) fn rank(args: &RankArgs) -> Result<Status> {
-    let session: Session = serde_json::from_str(&std::fs::read_to_string(&args.session)?)
+    let session: Session = serde_json::from_str(&read_text(&args.session).map_err(Error::msg)?)
         .context("cannot read the session; corelog and loadgen must be of the same release")?;
     ensure!(session.plans.len() >= 2, "expected at least two plans");
     let series = session.plans.iter().map(|plan| Series::from_files(plan.name.clone(), &plan.results));

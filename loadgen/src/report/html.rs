@@ -350,12 +350,7 @@ fn command(run: &RunResult) -> String {
 
 /// Returns a command line for a shell, with `program` in place of its first word.
 fn quote(program: &str, words: &[String]) -> String {
-    words.iter().skip(1).fold(program.into(), |line, word| {
-        match !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_=.,:/".contains(c)) {
-            true => format!("{line} {word}"),
-            false => format!("{line} '{}'", word.replace('\'', r"'\''")),
-        }
-    })
+    words.iter().skip(1).fold(program.into(), |line, word| format!("{line} {}", credentials::shell::quote(word)))
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@ mod comparisons;
 mod delivery;
 mod exports;
 mod failures;
+mod files;
 mod sweeps;
 mod workloads;
 

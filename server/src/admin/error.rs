@@ -1,5 +1,6 @@
 //! The errors of the admin client.
 
+use credentials::shell;
 pub(crate) use credentials::spelling::did_you_mean;
 use serde::{Serialize, Serializer};
 use wire::protocol::{ApiError, ApiKey, ErrorCode};
@@ -171,7 +172,7 @@ impl AdminError {
         };
         let (resource, flag) = match name {
             _ if resource == "cluster" => ("the cluster".to_owned(), flag.to_owned()),
-            Some(name) => (format!("the {resource} {name}"), format!("{flag} {name}")),
+            Some(name) => (format!("the {resource} {name}"), shell::flag(flag, name)),
             None => (format!("the {resource}"), format!("{flag} NAME")),
         };
         let (operation, argument) = required_operation(api);

@@ -15,6 +15,7 @@ use super::topic::{deletion_warning, note_ignored_changes, render_change};
 use crate::admin::configs::ConfigChanges;
 use crate::admin::topics::TopicSpec;
 use crate::admin::values;
+use crate::config::describe_toml_error;
 
 #[derive(Debug, Args)]
 pub struct ApplyArgs {
@@ -79,7 +80,7 @@ pub(super) fn run(ApplyArgs { file, prune_configs, confirm, client }: ApplyArgs)
 }
 
 fn parse(text: &str) -> Result<Vec<TopicSpec>, String> {
-    let file: File = toml::from_str(text).map_err(|error| error.to_string())?;
+    let file: File = toml::from_str(text).map_err(|error| describe_toml_error(text, &error))?;
     let mut names = BTreeSet::new();
     let spec = |Topic { name, partitions, replicas, config }| {
         if !names.insert(name.clone()) {

@@ -5,6 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use credentials::files::TextFormat;
 use credentials::target::{ClusterFlags, Target};
 
 use super::outcome::Failure;
@@ -112,12 +113,8 @@ pub(super) fn ask(question: &str) -> String {
     io::stdin().lock().lines().next().and_then(Result::ok).unwrap_or_default().trim().to_owned()
 }
 
-/// Reads a text file, or stdin if `path` is `-`.
-#[expect(clippy::disallowed_methods, reason = "a command-line tool blocks")]
+/// Reads a text file of up to 16 MiB, or stdin if `path` is `-`.
 pub(super) fn read_input(path: &Path) -> Result<String, String> {
-    let text = match path == Path::new("-") {
-        true => io::read_to_string(io::stdin()),
-        false => std::fs::File::open(path).and_then(io::read_to_string),
-    };
-    text.map_err(|error| format!("Cannot read {}: {error}", path.display()))
+    let format = TextFormat::utf8(16);
+    if path == Path::new("-") { format.read_from(Path::new("(stdin)"), io::stdin()) } else { format.read(path) }
 }

@@ -8,7 +8,8 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use corelog_broker::security::certificates::failed;
-use credentials::stores::{encode_pkcs12, read_text};
+use credentials::files::read_text;
+use credentials::stores::encode_pkcs12;
 use engine_runtime::link::trust::NODE_NAME;
 use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::{

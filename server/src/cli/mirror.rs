@@ -440,7 +440,7 @@ fn sync(client: &ClientArgs, name: &str, timeout: Duration) -> Outcome {
         if let Some(clause) = status.obstacle.as_ref().filter(|_| is_current) {
             let failure = format!("The mirror {name} cannot catch up: {}", with_period(clause));
             let others = obstacles.iter().flat_map(|it| it.lines()).filter(|line| !line.contains(clause.as_str()));
-            return Err(Failure::unfinished(true, Vec::from_iter([&*failure].into_iter().chain(others)).join("\n")));
+            return Err(Failure::unfinished(true, failure).with_details(others));
         }
         if now() >= deadline {
             let failure = format!(
@@ -448,7 +448,7 @@ fn sync(client: &ClientArgs, name: &str, timeout: Duration) -> Outcome {
                 duration(timeout),
                 describe_wait(&status)
             );
-            return Err(Vec::from_iter([failure].into_iter().chain(obstacles)).join("\n").into());
+            return Err(Failure::from(failure).with_details(obstacles.unwrap_or_default().lines()));
         }
         let total = status::total(status.partitions).max(1);
         // No partition blocks before the round has read the source, but none is done either.

@@ -27,37 +27,47 @@ pub(super) fn health(is_healthy: bool) -> Outcome {
 /// A failed command. Strings and the errors of clients convert to it, with the exit status 1.
 #[derive(Debug)]
 pub(super) struct Failure {
+    /// One line. It may quote any text of a user, so its line breaks are escaped.
     message: String,
+    /// Further lines.
+    details: Vec<String>,
     status: u8,
 }
 
 impl Failure {
     /// Creates a failure with the exit status 2.
     pub(super) fn usage(message: impl Into<String>) -> Failure {
-        Failure { message: message.into(), status: USAGE }
+        Failure { message: message.into(), details: Vec::new(), status: USAGE }
     }
 
     /// Creates the failure of a command with several steps. Its exit status is 3 if the command `has_done_some`, and
     /// otherwise 1. `message` must name the steps that are left.
     pub(super) fn unfinished(has_done_some: bool, message: impl Into<String>) -> Failure {
-        Failure { message: message.into(), status: if has_done_some { UNHEALTHY } else { FAILED } }
+        Failure { message: message.into(), details: Vec::new(), status: if has_done_some { UNHEALTHY } else { FAILED } }
     }
 
     /// Creates the failure of a command that a signal has ended, with the exit status 130.
     pub(super) fn interrupted(message: impl Into<String>) -> Failure {
-        Failure { message: message.into(), status: INTERRUPTED }
+        Failure { message: message.into(), details: Vec::new(), status: INTERRUPTED }
+    }
+
+    /// Adds `lines` below the message.
+    pub(super) fn with_details(mut self, lines: impl IntoIterator<Item = impl Into<String>>) -> Failure {
+        self.details.extend(lines.into_iter().map(Into::into));
+        self
     }
 
     /// Prints the message on stderr, and returns the exit status.
     pub(super) fn report(&self) -> ExitCode {
-        output::note(&format!("corelog: {}", with_period(&self.message)));
+        output::note(&output::escape(&format!("corelog: {}", with_period(&self.message))));
+        self.details.iter().for_each(|line| output::note(&output::escape(line)));
         ExitCode::from(self.status)
     }
 }
 
 impl From<String> for Failure {
     fn from(message: String) -> Failure {
-        Failure { message, status: FAILED }
+        Failure { message, details: Vec::new(), status: FAILED }
     }
 }
 

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use clap::builder::NonEmptyStringValueParser;
 use console::Term;
+use credentials::files::only_password;
 use engine_metadata::scram::ScramMechanism;
 use serde_json::json;
 
@@ -107,7 +108,7 @@ fn read_password(file: Option<&Path>) -> Result<String, Failure> {
         Term::stderr().read_secure_line().map_err(|error| format!("Cannot read the password: {error}"))
     };
     let password = match file {
-        Some(file) => read_input(file)?.trim_end_matches(['\r', '\n']).to_owned(),
+        Some(file) => only_password(file, &read_input(file)?)?.to_owned(),
         None if !(io::stdin().is_terminal() && io::stderr().is_terminal()) => {
             return Err(Failure::usage("There is no terminal to ask for the password; pass --password-file FILE or -"));
         }
@@ -119,8 +120,8 @@ fn read_password(file: Option<&Path>) -> Result<String, Failure> {
             password
         }
     };
-    if password.is_empty() || password.contains('\n') {
-        return Err("The password must be one line, and not empty; nothing was changed".into());
+    if password.is_empty() {
+        return Err("The password must not be empty; nothing was changed".into());
     }
     Ok(password)
 }

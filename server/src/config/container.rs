@@ -15,11 +15,12 @@ use std::path::{Path, PathBuf};
 use corelog_broker::security::jaas;
 use corelog_broker::security::listener::{ListenerConfig, Protocol};
 use corelog_broker::security::scope::{Configs, Scope};
-use corelog_broker::security::stores::{read_file, read_text};
+use credentials::files::read_text;
 use credentials::properties;
 use engine::node::kafka_storage::FormatOptions;
 
 use self::bitnami::Bitnami;
+use super::kafka_aliases::{FLAG_SETTINGS, check_spellings};
 use super::volumes::{Mount, Volumes};
 use super::{DEFAULT_DATA_DIR, Serve, critical, format_options, listeners, names};
 
@@ -32,17 +33,6 @@ const CONFIG_DIRS: [&str; 4] = ["etc/kafka", "etc/kafka/kraft", "opt/kafka/confi
 const OLD_ADDRESS_SETTINGS: [&str; 3] = ["advertised.host.name", "advertised.port", "host.name"];
 /// The directory to which the variables in [`SECRET_VARIABLES`] refer.
 const SECRETS_DIR: &str = "etc/kafka/secrets";
-
-/// The flags that `corelog.toml` can set, each with the setting of Kafka's that it would override.
-const FLAG_SETTINGS: [(&str, &str); 7] = [
-    ("advertise", "advertised.listeners"),
-    ("controllers", "controller.quorum.voters"),
-    ("listen", "listeners"),
-    ("rack", "broker.rack"),
-    ("roles", "process.roles"),
-    ("tls-ca", "ssl.truststore.location"),
-    ("tls-cert", "ssl.keystore.location"),
-];
 
 /// The variables that name a file in [`SECRETS_DIR`], and the setting that each supplies. A location is the file's
 /// path, and a password is its contents.
@@ -382,7 +372,8 @@ fn missing_listener(variable: &str, protocol: &str) -> String {
 fn read_mounted_file(dirs: &[PathBuf]) -> Result<Configs, String> {
     let mut found: Option<(PathBuf, Configs)> = None;
     for path in dirs.iter().map(|dir| dir.join("server.properties")).filter(|path| may_exist(path)) {
-        let settings = properties::parse(&read_file(&path)?)?;
+        let settings = properties::read(&path)?;
+        check_spellings(&settings).map_err(|reason| format!("The file {} is invalid: {reason}.", path.display()))?;
         if let Some((other, _)) = found.as_ref().filter(|(_, others)| *others != settings) {
             return Err(format!("Both {} and {} are mounted; remove one of them.", other.display(), path.display()));
         }
@@ -425,7 +416,7 @@ fn unescape(variable: &str, value: &str) -> Result<String, String> {
     if value.contains('\n') && !value.contains("\\\n") {
         return Ok(value.to_owned());
     }
-    let parsed = properties::parse_text(&format!("value={value}")).ok().and_then(|mut parsed| parsed.remove("value"));
+    let parsed = properties::parse(&format!("value={value}")).ok().and_then(|mut parsed| parsed.remove("value"));
     parsed
         .ok_or_else(|| format!("The environment variable {variable} has an invalid escape; write a backslash as \\\\."))
 }

@@ -196,6 +196,6 @@ impl UnreadVariables {
         };
         let refusals = self.0.iter().filter(|it| !is_referenced(it, layers)).filter_map(|it| check(it).err());
         let refusals = Vec::from_iter(refusals);
-        if refusals.is_empty() { Ok(()) } else { Err(refusals.join("\n")) }
+        if refusals.is_empty() { Ok(()) } else { Err(refusals.join(" ")) }
     }
 }

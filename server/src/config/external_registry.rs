@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use clap::Args;
+use credentials::files::read_file;
 use credentials::http::is_local;
-use credentials::stores::read_file;
 use reqwest::Url;
 
 // A doc comment would become the description of the command.

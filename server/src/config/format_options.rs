@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use corelog_broker::security::stores::read_file;
+use credentials::files::read_file;
 use engine::node::kafka_storage::{CHECKPOINT_FILES, FormatOptions};
 use engine_client::scram::salted_password;
 use engine_control::controller::scram::{MAX_ITERATIONS, MIN_ITERATIONS};

@@ -3,8 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
+use credentials::properties::parse_config;
 use engine_metadata::configs::broker_configs::is_secret;
 
+use super::kafka_aliases::check_spellings;
 use super::providers::{self, Providers};
 use super::toml_file::read_toml;
 use super::validation::parse_switch;
@@ -15,12 +17,39 @@ impl Serve {
         self.config.as_deref().and_then(Path::extension).is_some_and(|extension| extension == "properties")
     }
 
+    /// Parses the `text` of the configuration file.
+    fn parse_file(&self, text: &str) -> Result<BTreeMap<String, String>, String> {
+        let entries = if self.has_properties_file() { parse_config(text)? } else { read_toml(text)? };
+        // A template or a copy that has failed leaves an empty file, and the defaults admit every client.
+        if entries.is_empty() {
+            return Err("it has no settings; to start with the defaults, omit --config".to_owned());
+        }
+        check_spellings(&entries)?;
+        Ok(entries)
+    }
+
+    /// Returns the value of `name` in `entries`, with its references to config providers replaced. Logs nothing.
+    pub(super) fn resolved_entry(
+        &self,
+        entries: &BTreeMap<String, String>,
+        name: &str,
+    ) -> Result<Option<String>, String> {
+        match entries.get(name) {
+            Some(value) if providers::has_reference(value) => {
+                Providers::take([&mut entries.clone(), &mut self.overrides()?])?.expand(name, value).map(Some)
+            }
+            value => Ok(value.cloned()),
+        }
+    }
+
     /// Returns the entries of the configuration file, overlaid with the container's settings and then with the flags
     /// that are set as environment variables.
-    pub(super) fn entries(&self, file: Option<&[u8]>) -> Result<BTreeMap<String, String>, String> {
-        let file = file.unwrap_or_default();
-        let mut entries =
-            if self.has_properties_file() { credentials::properties::parse(file)? } else { read_toml(file)? };
+    pub(super) fn entries(&self, file: Option<&str>) -> Result<BTreeMap<String, String>, String> {
+        let entries = file.map(|text| self.parse_file(text)).transpose().map_err(|reason| {
+            let path = self.config.clone().unwrap_or_default();
+            format!("The configuration file {} is invalid: {reason}.", path.display())
+        });
+        let mut entries = entries?.unwrap_or_default();
         self.container.iter().try_for_each(|container| container.overlay(&mut entries))?;
         let variables = self.environment.flags.clone().into_iter();
         entries.extend(variables.filter(|(flag, _)| !names::NOT_IN_FILE.contains(&flag.as_str())));
@@ -29,23 +58,26 @@ impl Serve {
 
     /// Returns the Kafka broker configs set in the configuration file and on the command line. A setting that has its
     /// own command-line flag is stored in that flag's field of `self` instead.
-    pub(super) fn collect_broker_configs(&mut self, file: Option<&[u8]>) -> Result<BTreeMap<String, String>, String> {
+    pub(super) fn collect_broker_configs(&mut self, file: Option<&str>) -> Result<BTreeMap<String, String>, String> {
         let mut configs = self.entries(file)?;
-        let default_dirs = self.take_default_dirs(&mut configs);
-        self.apply_file_flags(&mut configs)?;
-        self.warn_about_overridden_variables();
         let mut overrides = self.overrides()?;
         self.unread_variables.check(self.container.is_some(), [&configs, &overrides])?;
         let referenced = self.container.as_ref().map(|it| it.referenced([&configs, &overrides])).unwrap_or_default();
         let providers = Providers::take([&mut configs, &mut overrides])?;
+        providers.warn_about_ignored();
+        let flags = names::flags();
         let is_from_kafka = self.has_properties_file() || self.container.as_ref().is_some_and(|it| !it.is_empty());
         for (name, value) in &mut configs {
             match providers.expand(name, value) {
                 Ok(expanded) => *value = expanded,
+                Err(error) if flags.contains(name) => return Err(error),
                 Err(_) if overrides.contains_key(name) || is_from_kafka && !names::is_used(name) => {}
                 Err(error) => return Err(error),
             }
         }
+        let default_dirs = self.take_default_dirs(&mut configs);
+        self.apply_file_flags(&mut configs)?;
+        self.warn_about_overridden_variables();
         if is_from_kafka {
             self.apply_directory_properties(&mut configs);
         }
@@ -195,6 +227,6 @@ pub(super) fn fill<T>(flag: &mut Option<T>, file: Option<T>) {
 
 pub(super) fn fill_list(flag: &mut Vec<String>, file: Option<String>) {
     if let Some(list) = file.filter(|_| flag.is_empty()) {
-        *flag = list.split(',').map(str::to_owned).collect();
+        *flag = list.split(',').map(|item| item.trim().to_owned()).collect();
     }
 }

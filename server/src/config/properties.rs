@@ -57,7 +57,7 @@ impl Serve {
         &mut self,
         file: &mut Configs,
         referenced: &[String],
-        text: Option<&[u8]>,
+        text: Option<&str>,
     ) -> Result<(), String> {
         file.retain(|name, _| names::is_used(name) || !referenced.contains(name));
         if file.keys().any(|name| name.starts_with("-----")) {
@@ -75,7 +75,7 @@ impl Serve {
         let refusals = ignored.iter().filter_map(|(name, value)| check_ignorable(name, value, variable_of(name)).err());
         let refusals = Vec::from_iter(refusals);
         if !refusals.is_empty() {
-            return Err(refusals.join("\n"));
+            return Err(refusals.join(" "));
         }
         let lines = text.filter(|_| self.has_properties_file()).map(properties::line_numbers).unwrap_or_default();
         let in_file =

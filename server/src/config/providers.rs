@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use corelog_broker::security::scope::{Configs, Scope};
-use corelog_broker::security::stores::read_text;
+use credentials::files::read_text;
 use credentials::properties;
 use regex_automata::meta::Regex;
 
@@ -16,8 +16,12 @@ pub(super) const PROVIDERS: &str = "config.providers";
 /// The name of the provider of environment variables that exists without a declaration.
 const BUILT_IN: &str = "env";
 
-/// The configured providers, by name.
-pub(super) struct Providers(BTreeMap<String, Provider>);
+/// The configured providers.
+pub(super) struct Providers {
+    by_name: BTreeMap<String, Provider>,
+    /// The names of the providers' settings that have no effect.
+    ignored: Vec<String>,
+}
 
 enum Provider {
     /// Reads a key from a properties file.
@@ -62,11 +66,13 @@ impl Providers {
             let provider = Provider::take(&format!("{PROVIDERS}.{name}."), &mut own)?;
             providers.insert(name, provider);
         }
-        if !own.is_empty() {
-            let names = Vec::from_iter(own.into_keys()).join(", ");
-            tracing::warn!("these settings of config providers have no effect: {names}");
+        Ok(Providers { by_name: providers, ignored: own.into_keys().collect() })
+    }
+
+    pub(super) fn warn_about_ignored(&self) {
+        if !self.ignored.is_empty() {
+            tracing::warn!("these settings of config providers have no effect: {}", self.ignored.join(", "));
         }
-        Ok(Providers(providers))
     }
 
     /// Replaces the references in `value`, the value of the setting `name`. Replaced text is not examined again.
@@ -86,11 +92,11 @@ impl Providers {
                 .split_once('}')
                 .ok_or_else(|| format!("The setting {name} refers to a config provider, but has no closing }}."))?;
             let (path, key) = reference.split_once(':').unwrap_or(("", reference));
-            let found = self.0.get(provider).unwrap_or(&Provider::Unsupported).get(path, key);
+            let found = self.by_name.get(provider).unwrap_or(&Provider::Unsupported).get(path, key);
             expanded.push_str(&found.map_err(|reason| format!("Cannot resolve the setting {name}: {reason}."))?);
             rest = after;
         }
-        Ok((expanded + rest).trim().to_owned())
+        Ok(properties::trim(&(expanded + rest)).to_owned())
     }
 }
 
@@ -128,8 +134,8 @@ impl Provider {
     fn get(&self, path: &str, key: &str) -> Result<String, String> {
         match self {
             Provider::File(allowed) => {
-                let values = properties::parse_text(&read_text(allowed.check(path)?)?);
-                let mut values = values.map_err(|_| format!("file {path} is not in Java properties format"))?;
+                let values = properties::parse(&read_text(allowed.check(path)?)?);
+                let mut values = values.map_err(|reason| format!("file {path} is invalid: {reason}"))?;
                 values.remove(key).ok_or_else(|| format!("file {path} has no key {key}"))
             }
             Provider::Directory(_) if key.contains('/') => Err(format!("{key} is a path; expected a file name")),

@@ -14,7 +14,7 @@ use crate::cli::Cli;
 
 fn settings(flags: &[&str], file: Option<&str>) -> Result<Settings, String> {
     let cli = Cli::try_parse_from([&["corelog"], flags].concat()).map_err(|error| error.to_string())?;
-    cli.serve.settings(file.map(str::as_bytes))
+    cli.serve.settings(file)
 }
 
 #[test]
@@ -85,7 +85,7 @@ fn every_flag_has_an_equivalent_variable() {
 
 #[test]
 fn variables_override_the_file_and_flags_override_variables() {
-    let file = b"node-id = 1\nrack = 'file'\ninsecure = true\nnum.partitions = 1\nlog-level = 'warn'\ncores = '5'";
+    let file = "node-id = 1\nrack = 'file'\ninsecure = true\nnum.partitions = 1\nlog-level = 'warn'\ncores = '5'";
     let variables = [
         ("CORELOG_NODE_ID", "2"),
         ("CORELOG_RACK", "variable"),

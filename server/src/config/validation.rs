@@ -59,7 +59,7 @@ fn data_dirs(mut given: Vec<PathBuf>, mut retired: Vec<PathBuf>) -> Result<Vec<P
 }
 
 impl Serve {
-    pub(super) fn build_settings(mut self, file: Option<&[u8]>) -> Result<Settings, String> {
+    pub(super) fn build_settings(mut self, file: Option<&str>) -> Result<Settings, String> {
         self.log_settings(file)?;
         let mut broker_configs = self.collect_broker_configs(file)?;
         self.environment.warn_about_misspellings();

@@ -8,7 +8,7 @@
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-use corelog_broker::security::stores::read_text;
+use credentials::files::read_text;
 use engine::node::kafka_storage::METADATA_PARTITION;
 use engine::node::recorded_instance_id;
 use engine_control::quorum::METADATA_DIRECTORY;

@@ -662,9 +662,8 @@ fn shards_take_physical_cores_near_the_devices_first() {
     assert!(chosen(17).unwrap().starts_with("17 shards on CPUs 0-14,24-25,"));
     assert_eq!(chosen(32).unwrap(), "32 shards on CPUs 0-31, metadata on CPU 31 (shared with a shard)");
     assert!(chosen(33).unwrap_err().contains("may use only CPUs 0-31"));
-    let from_file = |flags: &[&str], file: &str| {
-        Cli::parse_from([&["corelog"], flags].concat()).serve.settings(Some(file.as_bytes()))
-    };
+    let from_file =
+        |flags: &[&str], file: &str| Cli::parse_from([&["corelog"], flags].concat()).serve.settings(Some(file));
     assert!(from_file(&["--shards", "2"], "cores = \"0\"").unwrap().cores.is_none());
     assert!(from_file(&[], "cores = \"0\"\nshards = 2").unwrap_err().contains("Both cores and shards"));
 }

@@ -249,7 +249,7 @@ fn base(url: &Url) -> &str {
 
 /// Shortens a registry's message, and removes the characters with which it could control a terminal.
 fn printable(message: &str) -> String {
-    message.chars().take(MAX_MESSAGE_CHARS).map(|it| if it.is_control() && it != '\n' { ' ' } else { it }).collect()
+    message.chars().take(MAX_MESSAGE_CHARS).map(|it| if it.is_control() { ' ' } else { it }).collect()
 }
 
 /// Encodes a subject as one segment of a path, or as a value in a query.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use corelog_broker::security::stores::read_text;
+use credentials::files::read_text;
 use credentials::urls::bare_url;
 pub(super) use credentials::urls::without_credentials;
 use engine::node::recorded_instance_id;

@@ -6,8 +6,9 @@ use std::net::SocketAddr;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use corelog_broker::security::stores::{Store, Stores, read_file};
+use corelog_broker::security::stores::{Store, Stores};
 use corelog_broker::security::tls;
+use credentials::files::read_file;
 use engine_metadata::configs::broker_configs::ConfigSource;
 use engine_runtime::link::trust::NODE_NAME;
 use serde_json::Value;

@@ -94,7 +94,7 @@ fn logs_info_at_stop(broker: Broker) -> bool {
 #[test]
 fn sighup_reads_the_level_again() {
     let folder = Folder::new("log-sighup");
-    write_file(&folder, "a.toml", "");
+    write_file(&folder, "a.toml", "rack = 'a'");
     let reload = |broker: &Broker, file: &str, expected: &str| {
         write_file(&folder, "a.toml", file);
         broker.signal("-HUP");
@@ -108,7 +108,7 @@ fn sighup_reads_the_level_again() {
 
     write_file(&folder, "a.toml", "log-level = 'warn,corelog=info,corelog_broker::run=warn'");
     let broker = start(&folder, "--listen 127.0.0.1:0 --config a.toml").expect("the broker starts");
-    reload(&broker, "", "the log level is info after SIGHUP");
+    reload(&broker, "rack = 'a'", "the log level is info after SIGHUP");
     assert!(logs_info_at_stop(broker));
 }
 

@@ -7,8 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::BytesMut;
-use corelog_broker::security::stores::{Store, Stores, read_file};
+use corelog_broker::security::stores::{Store, Stores};
 use corelog_broker::security::tls;
+use credentials::files::read_file;
 use rustls::{ClientConnection, StreamOwned};
 use wire::protocol::messages::ProduceResponse;
 use wire::protocol::{ApiKey, Decoder, Message, ResponseHeader, next_frame, request_frame};

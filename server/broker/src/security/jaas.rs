@@ -6,11 +6,11 @@
 
 use std::path::{Path, PathBuf};
 
+use credentials::files::read_text;
 pub use credentials::jaas::LoginModule;
 use credentials::jaas::parse_file;
 
 use super::scope::{Configs, Scope};
-use super::stores::read_text;
 
 /// The class of the login module whose options are the users of PLAIN.
 pub const PLAIN_MODULE: &str = "org.apache.kafka.common.security.plain.PlainLoginModule";

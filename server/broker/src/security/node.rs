@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
+use credentials::files::{read_file, read_text};
 use engine::node::ClusterConfig;
 use engine_metadata::brokers::CLUSTER_LISTENER;
 use engine_metadata::configs::broker_configs::{self, BrokerValues, listener_prefix};
@@ -22,7 +23,7 @@ use super::local_peers;
 use super::principal::{ANONYMOUS, principal_of, super_users};
 use super::sasl::constant_time_eq;
 use super::scope::{Configs, Scope};
-use super::stores::{self, Stores, read_file, read_text};
+use super::stores::{self, Stores};
 use super::tls::{self, PeerAuth, Tls};
 use super::tokens::TokenKey;
 
@@ -111,7 +112,7 @@ impl Security {
             initial_users: flags
                 .scram_users
                 .as_deref()
-                .map_or(Ok(Vec::new()), read_users)
+                .map_or(Ok(Vec::new()), credentials::users::read)
                 .map_err(|reason| format!("--scram-users: {reason}"))?,
             metrics: flags
                 .metrics_auth
@@ -476,19 +477,4 @@ fn check_exposure(listener: &Listener, configs: &Configs) -> Result<(), String> 
              does not authenticate clients. Require client certificates with --tls-ca FILE, or use SASL_SSL"
         ),
     })
-}
-
-/// Reads a file of `NAME=PASSWORD` lines. A password extends to the end of its line. Empty lines and `#` comments are
-/// skipped.
-fn read_users(path: &Path) -> Result<Vec<(String, String)>, String> {
-    let text = read_text(path)?;
-    let lines = (1..).zip(text.lines()).filter(|(_, line)| !line.trim().is_empty() && !line.starts_with('#'));
-    let user = |(number, line): (usize, &str)| {
-        let user = line
-            .split_once('=')
-            .filter(|(name, password)| !name.trim().is_empty() && name.is_ascii() && !password.is_empty());
-        let user = user.map(|(name, password)| (name.trim().to_owned(), password.to_owned()));
-        user.ok_or_else(|| format!("line {number} of file {} is not NAME=PASSWORD with an ASCII name", path.display()))
-    };
-    lines.map(user).collect()
 }

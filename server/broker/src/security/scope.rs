@@ -54,7 +54,9 @@ impl<'c> Scope<'c> {
     /// Returns the effective value of config `name`, or `None` if it is unset or empty.
     pub fn text(&self, name: &str) -> Option<&'c str> {
         let set = self.prefixes.iter().find_map(|prefix| self.configs.get(&format!("{prefix}{name}")));
-        set.map(|value| value.trim()).or_else(|| default_of(name)).filter(|value| !value.is_empty())
+        set.map(|value| credentials::properties::trim(value))
+            .or_else(|| default_of(name))
+            .filter(|value| !value.is_empty())
     }
 
     /// Returns the non-empty elements of a comma-separated config.

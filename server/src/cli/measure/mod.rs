@@ -173,11 +173,11 @@ struct Process {
 }
 
 impl Process {
-    /// Returns the end of the process's output, for an error message.
-    fn last_lines(&self) -> String {
+    /// Returns a failure with `message` and the end of the process's output.
+    fn failure(&self, message: String) -> Failure {
         let log = fs::read_to_string(&self.log).unwrap_or_default();
         let lines = Vec::from_iter(log.lines());
-        lines[lines.len().saturating_sub(8)..].join("\n")
+        Failure::from(message).with_details(lines[lines.len().saturating_sub(8)..].iter().copied())
     }
 }
 
@@ -261,7 +261,7 @@ impl Bench<'_> {
             }
             self.pause()?;
         }
-        Err(format!("The broker of \"{}\" did not start:\n{}", plan.name, broker.last_lines()).into())
+        Err(broker.failure(format!("The broker of \"{}\" did not start", plan.name)))
     }
 
     fn result_file(&self, plan: usize, round: usize) -> PathBuf {
@@ -286,7 +286,7 @@ impl Bench<'_> {
             self.pause()?;
         }
         let result = fs::read(file).ok().and_then(|json| serde_json::from_slice::<Value>(&json).ok());
-        result.ok_or_else(|| format!("loadgen failed with \"{}\":\n{}", plan.name, loadgen.last_lines()).into())
+        result.ok_or_else(|| loadgen.failure(format!("loadgen failed with \"{}\"", plan.name)))
     }
 
     /// Returns the number of complete rounds, and the failure that prevented more.

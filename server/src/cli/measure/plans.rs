@@ -8,6 +8,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use clap::{CommandFactory, Parser};
+use credentials::shell;
 use engine::node::JournalLocation;
 
 use crate::config::{Serve, Settings};
@@ -149,7 +150,7 @@ impl Flags {
 
 impl fmt::Display for Flags {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.words().join(" "))
+        f.write_str(&Vec::from_iter(self.words().into_iter().map(shell::quote)).join(" "))
     }
 }
 

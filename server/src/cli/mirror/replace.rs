@@ -45,7 +45,7 @@ impl Replacement {
                 Replacement::Resync => "No partition has stopped. Select other topics with --topics.",
                 Replacement::Attach => "The mirror ignores no topic that has read.only=true. Set that config first.",
             };
-            return Err(Vec::from_iter([reason.to_owned()].into_iter().chain(obstacles(&status))).join("\n").into());
+            return Err(Failure::from(reason).with_details(obstacles(&status).unwrap_or_default().lines()));
         }
         let mut plan = Outcomes::default();
         let mut names = Vec::new();
@@ -81,8 +81,8 @@ impl Replacement {
             Replacement::Attach => format!("Attached {done}. Follow the mirror with `corelog mirror status {name}`."),
         });
         let failure = failure.map(|error| error.and("Run the command again for the remaining topics").message);
-        let left = Vec::from_iter(refused.iter().map(describe_refusal).chain(failure));
-        if left.is_empty() { SUCCESS } else { Err(Failure::unfinished(!accepted.is_empty(), left.join("\n"))) }
+        let mut left = refused.iter().map(describe_refusal).chain(failure);
+        left.next().map_or(SUCCESS, |first| Err(Failure::unfinished(!accepted.is_empty(), first).with_details(left)))
     }
 
     /// Checks or changes `topics`, and adds each to `outcomes`. After an error, the later topics are missing there.

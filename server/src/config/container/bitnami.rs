@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use corelog_broker::security::jaas::{PLAIN_MODULE, SCRAM_MODULE};
 use corelog_broker::security::listener::Protocol;
 use corelog_broker::security::scope::Scope;
-use corelog_broker::security::stores::read_text;
+use credentials::files::read_text;
 use engine_metadata::configs::broker_configs::listener_prefix;
 
 use super::{ContainerSettings, Variables};

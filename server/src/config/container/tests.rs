@@ -144,7 +144,7 @@ fn the_neighbors_of_a_chosen_properties_file_are_not_read() {
         root.path("opt/kafka/config/broker.properties").display()
     );
     let serve = Cli::parse_from(["corelog"]).serve.with_environment(parse(&variables)).unwrap();
-    let settings = serve.settings(Some(b"listeners=SASL_PLAINTEXT://127.0.0.1:9092")).unwrap();
+    let settings = serve.settings(Some("listeners=SASL_PLAINTEXT://127.0.0.1:9092")).unwrap();
     assert_eq!(settings.listeners[0].protocol, Protocol::SaslPlaintext);
 }
 
@@ -206,7 +206,7 @@ fn a_critical_variable_without_effect_is_refused_with_its_remedy() {
         assert!(error.contains(words) && !error.contains("hunter2"), "{variables}: {error}");
     }
     let serve = || Cli::parse_from(["corelog", "--kafka-image", "/no/such/root"]).serve;
-    let error = serve().with_environment(parse(SASL)).unwrap().settings(Some(b"listen = '127.0.0.1:1'")).unwrap_err();
+    let error = serve().with_environment(parse(SASL)).unwrap().settings(Some("listen = '127.0.0.1:1'")).unwrap_err();
     assert!(error.contains("the configuration file sets listen"), "{error}");
     for name in [
         "cfg.listeners",
@@ -250,7 +250,7 @@ fn harmless_variables_do_not_prevent_a_start() {
 
 #[test]
 fn every_default_of_kafka_is_accepted_as_a_variable() {
-    let file = properties::parse(include_bytes!("../../../tests/fixtures/kafka-configs/all-defaults.properties"));
+    let file = properties::parse(include_str!("../../../tests/fixtures/kafka-configs/all-defaults.properties"));
     let variable = |(name, value): (String, String)| {
         (format!("KAFKA_CFG_{}", name.replace('.', "_").to_uppercase()).into(), value.replace("{id}", "1").into())
     };

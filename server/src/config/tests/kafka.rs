@@ -10,7 +10,7 @@ use crate::config::Settings;
 fn read(flags: &[&str], file: &str) -> Result<Settings, String> {
     Cli::parse_from([&["corelog", "--config", "server.properties"], flags].concat())
         .serve
-        .settings(Some(file.as_bytes()))
+        .settings(Some(file).filter(|file| !file.is_empty()))
 }
 
 #[test]

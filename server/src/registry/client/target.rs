@@ -8,10 +8,11 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use clap::Args;
 use credentials::client::{Credentials, Sasl, tls_config};
+use credentials::files::{only_password, read_file, read_text};
 use credentials::http::is_local;
 use credentials::oauth::TokenSource;
 use credentials::properties::Configs;
-use credentials::stores::{Store, StoreConfigs, Stores, read_file, read_text};
+use credentials::stores::{Store, StoreConfigs, Stores};
 use credentials::target::Target;
 use engine::node::schema_log::RegistryPort;
 use reqwest::Url;
@@ -168,8 +169,9 @@ impl RegistryLogin<'_> {
             (None, None) => return Ok(None),
             _ => return Err("A login to a schema registry needs both a user and a password file".to_owned()),
         };
-        let text = read_text(file).map_err(|reason| format!("Cannot read the schema registry's password: {reason}"))?;
-        Ok(Some(Login::Basic { user: user.to_owned(), password: text.trim_end_matches(['\r', '\n']).to_owned() }))
+        let password = read_text(file).and_then(|text| only_password(file, &text).map(str::to_owned));
+        let password = password.map_err(|reason| format!("Cannot read the schema registry's password: {reason}"))?;
+        Ok(Some(Login::Basic { user: user.to_owned(), password }))
     }
 }
 
@@ -290,7 +292,7 @@ mod tests {
 
     /// Returns the first URL and the user that a command would use.
     fn choose(bootstrap: &str, file: &str, url: Option<&str>) -> String {
-        let configs = credentials::properties::parse_text(file).expect("the file is valid");
+        let configs = credentials::properties::parse(file).expect("the file is valid");
         let credentials = Credentials::from_configs(&configs).expect("the settings are valid");
         let cluster = Target { bootstrap: vec![bootstrap.to_owned()], credentials, configs, context: None };
         let target =

@@ -8,8 +8,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use corelog_broker::security::stores::{Store, Stores, read_file};
+use corelog_broker::security::stores::{Store, Stores};
 use corelog_broker::security::tls;
+use credentials::files::read_file;
 use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use serde_json::{Value, json};
 

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use credentials::files::read_text;
 use credentials::http::{self, is_local};
 use rustls::pki_types::CertificateDer;
 use serde_json::Value;
@@ -16,7 +17,7 @@ use url::Url;
 
 use super::jwk::{self, Key};
 use crate::security::scope::{Configs, Scope};
-use crate::security::stores::{Stores, read_file};
+use crate::security::stores::Stores;
 
 /// Maximum number of keys kept from a JWKS.
 const MAX_KEYS: usize = 256;
@@ -104,7 +105,7 @@ impl Jwks {
     /// If the source cannot be read or is not a JWKS. The previous keys stay in use.
     pub fn fetch(&self) -> Result<(), String> {
         match &self.source {
-            Source::File(path) => self.load(&read_file(path)?),
+            Source::File(path) => self.load(read_text(path)?.as_bytes()),
             Source::Url(url, trusted) => {
                 let host = url.host_str().unwrap_or_default();
                 let json = http::get(url, ca_certificates(trusted)?);

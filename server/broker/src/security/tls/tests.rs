@@ -4,7 +4,7 @@
 use rustls::{ClientConnection, Connection, ServerConnection};
 
 use super::*;
-use crate::security::stores::{Store, read_file};
+use crate::security::stores::Store;
 
 const FIXTURES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/fixtures/tls");
 const STORE_PASSWORD: &str = "ssl.keystore.password=store-secret";
@@ -24,7 +24,7 @@ fn stores(configs: &Configs) -> Stores {
 }
 
 fn fixture(name: &str) -> Vec<u8> {
-    read_file(format!("{FIXTURES}/{name}").as_ref()).unwrap()
+    credentials::files::read_file(format!("{FIXTURES}/{name}").as_ref()).unwrap()
 }
 
 fn subjects(certificates: &[CertificateDer<'_>]) -> String {

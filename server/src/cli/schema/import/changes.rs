@@ -11,6 +11,7 @@ use super::plan::{IMPORT_MODE, Step, is_refusal};
 use super::source::{COPIED_CONFIGS, check_interrupt};
 use crate::admin::clock::Backoff;
 use crate::cli::interrupt::Interrupt;
+use crate::cli::outcome::with_period;
 use crate::cli::output::progress;
 use crate::cli::schema::api::{Reader, RegistryResult, optional, scoped_path, subject_path, version_path};
 use crate::registry::client::{Method, RegistryClient, RegistryError};
@@ -68,7 +69,7 @@ impl<'a> Writer<'a> {
         bar.finish_and_clear();
         match (applied, self.restore_mode()) {
             (Ok(()), Ok(())) => Ok(refused),
-            (Err(first), Err(second)) => Err(format!("The import has stopped: {first}\nAlso, {second}")),
+            (Err(first), Err(second)) => Err(format!("The import has stopped: {} Also, {second}", with_period(&first))),
             (Err(reason), _) | (_, Err(reason)) => Err(format!("The import has stopped: {reason}")),
         }
     }

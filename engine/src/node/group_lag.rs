@@ -52,6 +52,10 @@ pub struct LagRequest {
     pub groups: Vec<String>,
     /// The number of partitions to leave out of the first of `groups`; see [`GroupLag::next_skip`].
     pub skip: usize,
+    /// A topic and a partition index. The first of `groups` is reported only in the partitions after that one.
+    pub after: Option<(String, i32)>,
+    /// The most partitions to report, if that is fewer than a response can hold.
+    pub limit: Option<usize>,
 }
 
 /// The body of a CorelogLag response.

@@ -14,6 +14,7 @@ use engine_storage::shard::message::{LagOrigin, PartitionId, PartitionLag};
 use serde::{Deserialize, Serialize};
 use wire::protocol::ErrorCode;
 
+use super::LagRequest;
 use crate::node::coordinators::{self, Stopping};
 use crate::node::{Core, share_groups};
 
@@ -79,6 +80,9 @@ pub struct GroupLag {
     pub topics: Vec<(String, Vec<GroupPartitionLag>)>,
     /// If the response could not hold all partitions, the `skip` of the request that continues this group.
     pub next_skip: Option<usize>,
+    /// The number of the group's partitions that the client may describe. `None` from a broker that ignores
+    /// [`LagRequest::after`] and [`LagRequest::limit`].
+    pub total: Option<usize>,
 }
 
 /// Returns the origin with which a leader measures from `baseline`.
@@ -197,15 +201,14 @@ pub fn report_bytes(image: &MetadataImage, groups: usize) -> usize {
     positions * size_of::<Position>() + reported * REPORTED_PARTITION_BYTES
 }
 
-/// Measures the lag of the first of the groups `ids`, as many as fit into one response. `skip` partitions of the first
-/// group are left out. `check_group` and `is_visible` apply the client's permissions for groups and topics.
+/// Measures the lag of the first of the groups in `request`, as many as fit into one response. `check_group` and
+/// `is_visible` apply the client's permissions for groups and topics.
 ///
 /// # Errors
 /// If the node shuts down first.
 pub async fn report(
     core: &Core,
-    ids: &[String],
-    mut skip: usize,
+    request: &LagRequest,
     check_group: impl Fn(&str) -> Result<(), ErrorCode>,
     is_visible: impl Fn(&str) -> bool,
 ) -> Result<Vec<Result<GroupLag, i16>>, Stopping> {
@@ -213,37 +216,45 @@ pub async fn report(
     let name_of = |position: &Position| image.topics.get(&position.topic_id).map(|topic| topic.name.as_str());
     let is_same_topic = |one: &Position, next: &Position| one.topic_id == next.topic_id;
     let mut found = Vec::new();
-    let mut capacity = MAX_REPORTED_PARTITIONS;
-    'groups: for ids in ids.chunks(concurrent_groups(&image)) {
+    let mut capacity = request.limit.unwrap_or(usize::MAX).clamp(1, MAX_REPORTED_PARTITIONS);
+    let mut skip = request.skip;
+    let mut after = request.after.as_ref().map(|(topic, partition)| (Some(topic.as_str()), *partition));
+    'groups: for ids in request.groups.chunks(concurrent_groups(&image)) {
         for pending in Vec::from_iter(ids.iter().map(|id| check_group(id).map(|()| request_positions(core, id)))) {
             let group = match pending {
                 Ok(pending) => pending.await?,
                 Err(error) => Err(error),
             };
             found.push(group.map(|group| {
-                let topics = group.partitions.chunk_by(is_same_topic);
-                let visible = topics.filter(|topic| name_of(&topic[0]).is_some_and(&is_visible));
-                let mut rest = visible.flatten().copied().skip(skip);
-                let partitions = Vec::from_iter(rest.by_ref().take(capacity));
-                let next_skip = rest.next().map(|_| skip + partitions.len());
+                let mut visible = group.partitions;
+                let mut checked = None;
+                visible.retain(|it| {
+                    checked.take_if(|(topic_id, _)| *topic_id != it.topic_id);
+                    checked.get_or_insert_with(|| (it.topic_id, name_of(it).is_some_and(&is_visible))).1
+                });
+                let total = visible.len();
+                let first = visible.partition_point(|it| Some((name_of(it), it.partition)) <= after).max(skip);
+                let partitions = Vec::from_iter(visible.iter().skip(first).take(capacity).copied());
+                let next_skip = Some(first + partitions.len()).filter(|next| *next < total);
                 capacity -= partitions.len();
-                (GroupPositions { id: group.id.clone(), partitions, ..group }, next_skip)
+                (GroupPositions { partitions, ..group }, next_skip, total)
             }));
             skip = 0;
+            after = None;
             if capacity == 0 {
                 break 'groups;
             }
         }
     }
-    let groups = Vec::from_iter(found.iter().flatten().map(|(group, _)| group));
+    let groups = Vec::from_iter(found.iter().flatten().map(|(group, ..)| group));
     let mut measured = measure(core, &groups, &mut BTreeSet::new()).await?.into_iter();
-    let group_lag = |found: Result<(GroupPositions, Option<usize>), ErrorCode>| {
-        let (group, next_skip) = found.map_err(ErrorCode::code)?;
+    let group_lag = |found: Result<(GroupPositions, Option<usize>, usize), ErrorCode>| {
+        let (group, next_skip, total) = found.map_err(ErrorCode::code)?;
         let mut lags = measured.next().unwrap_or_default().into_iter();
         let topics = group.partitions.chunk_by(is_same_topic).map(|topic| {
             (name_of(&topic[0]).unwrap_or_default().to_owned(), lags.by_ref().take(topic.len()).collect())
         });
-        Ok(GroupLag { topics: topics.collect(), next_skip })
+        Ok(GroupLag { topics: topics.collect(), next_skip, total: Some(total) })
     };
     Ok(found.into_iter().map(group_lag).collect())
 }

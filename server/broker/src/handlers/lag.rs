@@ -67,7 +67,7 @@ async fn measure(
     let changes = request.group.as_deref().map(|group| changes(broker, context, group)).unwrap_or_default();
     let check_group = |group: &str| authorize(broker, context, Operation::Describe, Resource::Group(group));
     let is_visible = |topic: &str| allows(broker, context, Operation::Describe, Resource::Topic(topic));
-    let groups = group_lag::report(&broker.core, &request.groups, request.skip, check_group, is_visible).await?;
+    let groups = group_lag::report(&broker.core, request, check_group, is_visible).await?;
     Ok(LagResponse { offsets, changes, groups })
 }
 

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use engine::node::group_lag::{Backlog, GroupPartitionLag, LagRequest, LagResponse, MAX_BODY_BYTES, MAX_GROUPS};
+use engine::node::group_lag::{
+    Backlog, GroupLag, GroupPartitionLag, LagRequest, LagResponse, MAX_BODY_BYTES, MAX_GROUPS,
+};
 use engine_runtime::stats::groups::LagChange;
 use serde::Serialize;
 use wire::protocol::{ApiKey, ErrorCode};
@@ -80,6 +82,11 @@ impl LagTrend {
 /// A coordinator's report on the partitions of one group.
 type Lags = BTreeMap<TopicPartition, GroupPartitionLag>;
 
+fn lags_in(report: GroupLag) -> impl Iterator<Item = (TopicPartition, GroupPartitionLag)> {
+    let topics = report.topics.into_iter();
+    topics.flat_map(|(topic, lags)| lags.into_iter().map(move |it| (TopicPartition::new(&topic, it.partition), it)))
+}
+
 /// Returns true if a partition's lag may be known soon, for example after a change of its leader.
 fn is_transient(lag: &GroupPartitionLag) -> bool {
     lag.backlog.err().and_then(ErrorCode::from_code).is_some_and(|error| error.retriable())
@@ -91,6 +98,65 @@ impl AdminClient {
         let mut group = self.existing_group(name)?;
         self.measure_lag(std::slice::from_mut(&mut group))?;
         Ok(group)
+    }
+
+    /// Like [`AdminClient::measured_group`], with at least the first `limit` partitions after `after`, if there are that
+    /// many. Also returns the number of all partitions. The group's sums cover only the returned ones.
+    pub(crate) fn measured_group_part(
+        &self,
+        name: &str,
+        after: Option<&TopicPartition>,
+        limit: usize,
+    ) -> AdminResult<(GroupDescription, usize)> {
+        let request = LagRequest {
+            groups: vec![name.to_owned()],
+            after: after.map(|it| (it.topic.clone(), it.partition)),
+            limit: Some(limit),
+            ..LagRequest::default()
+        };
+        let ask = |broker, _: &[String]| Ok([(name.to_owned(), self.ask_for_part(broker, &request))].into());
+        let part = self.per_coordinator(CoordinatorType::Group, [name.to_owned()], ask)?.into_values().next();
+        match part {
+            Some(Ok(Some(part))) => Ok(part),
+            Some(Err(error)) if error.kind == ErrorKind::Overloaded => Err(error),
+            // The whole description has the rules for a missing group, report or partition leader.
+            _ => self.measured_group(name).map(|group| {
+                let total = group.partitions.len();
+                (group, total)
+            }),
+        }
+    }
+
+    /// Returns `None` unless the coordinator `broker` has the lag of each requested partition, or a final error for it.
+    fn ask_for_part(&self, broker: i32, request: &LagRequest) -> AdminResult<Option<(GroupDescription, usize)>> {
+        let mut response: LagResponse = self.read_json(Target::Broker(broker), ApiKey::CorelogLag, request)?;
+        let Some(Ok(report @ GroupLag { total: Some(total), next_skip, .. })) = response.groups.pop() else {
+            return Ok(None);
+        };
+        let topics = report.topics.iter().map(|(topic, lags)| (topic.as_str(), 3 * lags.len()));
+        self.reserve_entries(topics, PARTITION_BYTES)?;
+        let lags = Lags::from_iter(lags_in(report));
+        if lags.values().any(is_transient) {
+            return Ok(None);
+        }
+        let after = request.after.as_ref().map(|(topic, index)| (topic.as_str(), *index));
+        let last = next_skip.and(lags.keys().last()).map(|it| (it.topic.as_str(), it.partition));
+        let mut groups = self.group_members(broker, &request.groups)?;
+        for member in groups.values_mut().flatten().flat_map(|group| &mut group.members) {
+            member.assignment.retain(|topic, indexes| {
+                let is_in_part = |id| Some(id) > after && last.is_none_or(|last| id <= last);
+                indexes.retain(|index| is_in_part((topic.as_str(), *index)));
+                !indexes.is_empty()
+            });
+        }
+        let position = |lag: &GroupPartitionLag| GroupPartition { committed: lag.committed, ..Default::default() };
+        let positions = lags.iter().map(|(id, lag)| (id.clone(), position(lag))).collect();
+        self.add_positions(&mut groups, [(request.groups[0].clone(), Ok(positions))].into())?;
+        let mut group = groups.into_values().next().ok_or_else(omitted)??;
+        group.set_reported_lags(lags);
+        self.complete_lag(std::slice::from_mut(&mut group))?;
+        let total = total.max(group.partitions.len());
+        Ok(Some((group, total)))
     }
 
     /// Fills in the lag of `groups`, and adds the partitions without a committed offset. If a coordinator reports no
@@ -105,6 +171,11 @@ impl AdminClient {
                 Err(error) => group.error = Some(format!("The lag is unknown: {}", error.message)),
             }
         }
+        self.complete_lag(groups)
+    }
+
+    /// Measures the partitions of `groups` on which no coordinator has reported, and sets the sums.
+    fn complete_lag(&self, groups: &mut [GroupDescription]) -> AdminResult<()> {
         let is_unreported = |it: &GroupPartition| it.end.is_none() && it.error.is_none();
         let unreported = groups.iter().flat_map(|group| &group.partitions).filter(|it| is_unreported(it));
         let ends = self.list_offsets(unreported.map(GroupPartition::id), OffsetSpec::Latest)?;
@@ -170,11 +241,7 @@ impl AdminClient {
                 let mut lags = reports.remove(&name).and_then(Result::ok).unwrap_or_default();
                 let result = match report {
                     Ok(report) => {
-                        for (topic, partitions) in report.topics {
-                            lags.extend(
-                                partitions.into_iter().map(|it| (TopicPartition::new(&topic, it.partition), it)),
-                            );
-                        }
+                        lags.extend(lags_in(report));
                         Ok(lags)
                     }
                     Err(code) => check_resource(ApiKey::OffsetFetch, &name, code, None).and(Err(omitted())),

@@ -30,7 +30,7 @@ use crate::admin::{
 };
 
 /// The most offsets in one commit. A commit must fit into one record batch of the coordinator's log.
-const MAX_COMMITTED: usize = 1_000;
+pub(crate) const MAX_COMMITTED: usize = 1_000;
 
 pub(super) type Positions = Results<String, BTreeMap<TopicPartition, GroupPartition>>;
 
@@ -114,6 +114,15 @@ impl AdminClient {
         };
         let mut positions = self.committed_offsets(broker, &names(false))?;
         positions.append(&mut self.share_offsets(broker, &names(true))?);
+        self.add_positions(groups, positions)
+    }
+
+    /// Gives each of `groups` its `positions`, and the other partitions of its members.
+    pub(super) fn add_positions(
+        &self,
+        groups: &mut Results<String, GroupDescription>,
+        mut positions: Positions,
+    ) -> AdminResult<()> {
         self.check_assignments(groups, &positions)?;
         for (name, result) in groups {
             let Ok(group) = result else { continue };

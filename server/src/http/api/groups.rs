@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::call::Call;
 use super::endpoint::NoQuery;
-use super::paging::{Limit, Page, PageQuery, SearchQuery};
+use super::paging::{Limit, Page, PageQuery, SearchQuery, decode_cursor};
 use super::parameters;
 use crate::admin::groups::seek::{OffsetPlan, TopicSelection};
 use crate::admin::groups::{GroupMember, GroupPartition, GroupSummary, LagTrend};
@@ -79,9 +79,10 @@ pub(super) fn members(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<G
 }
 
 pub(super) fn offsets(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<GroupPartition>> {
-    let mut group = call.admin().existing_group(call.name("group"))?;
-    call.admin().measure_lag(std::slice::from_mut(&mut group))?;
-    let mut page = query.select(group.partitions, |it| TopicPartition::new(&it.topic, it.partition))?;
+    let after = decode_cursor::<TopicPartition>(query.cursor.as_deref())?;
+    // One more partition shows whether there is another page.
+    let (group, total) = call.admin().measured_group_part(call.name("group"), after.as_ref(), query.limit.0 + 1)?;
+    let mut page = Page { total, ..query.select(group.partitions, |it| TopicPartition::new(&it.topic, it.partition))? };
     let partitions = std::mem::take(&mut page.items);
     Ok(page.with_items(partitions, group.error))
 }

@@ -10,15 +10,15 @@ use wire::protocol::messages::incremental_alter_configs::{
 };
 
 use super::client::{AdminClient, Target};
-use super::error::{AdminResult, check_resource};
+use super::error::{AdminError, AdminResult, check_resource};
 use super::routing::{Results, in_parallel, omitted};
 
 /// The resource type code of topics.
 const TOPIC: i8 = 2;
 /// The resource type code of brokers.
 const BROKER: i8 = 4;
-/// The most topics in one DescribeConfigs request. The response has about 2 KiB for each.
-const MAX_DESCRIBED_TOPICS: usize = 1_000;
+/// The most topics in one request. A description has about 2 KiB for each.
+const MAX_TOPICS: usize = 1_000;
 
 /// The owner of a set of configs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -109,19 +109,30 @@ impl AdminClient {
         topics: &[&str],
         keys: Option<&[&str]>,
     ) -> AdminResult<Results<String, Configs>> {
-        let mut all = Results::new();
-        for topics in topics.chunks(MAX_DESCRIBED_TOPICS) {
-            all.append(&mut self.describe_configs(Target::Any, TOPIC, topics, keys)?);
-        }
-        Ok(all)
+        self.topic_configs_on(Target::Any, topics, keys)
     }
 
-    /// Returns the configs of a topic as each live broker has them. They differ where a broker has its own default.
-    pub(super) fn topic_configs_on_all(&self, topic: &str) -> AdminResult<Vec<Configs>> {
-        let describe = |id: &i32| {
-            self.describe_configs(Target::Broker(*id), TOPIC, &[topic], None)?.remove(topic).ok_or_else(omitted)?
-        };
+    /// Like [`AdminClient::topic_configs`], as each live broker has them. They differ where a broker has its own default.
+    pub(super) fn topic_configs_on_all(
+        &self,
+        topics: &[&str],
+        keys: &[&str],
+    ) -> AdminResult<Vec<Results<String, Configs>>> {
+        let describe = |id: &i32| self.topic_configs_on(Target::Broker(*id), topics, Some(keys));
         in_parallel(self.cluster()?.live_brokers(), describe).into_values().collect()
+    }
+
+    fn topic_configs_on(
+        &self,
+        target: Target<'_>,
+        topics: &[&str],
+        keys: Option<&[&str]>,
+    ) -> AdminResult<Results<String, Configs>> {
+        let mut all = Results::new();
+        for topics in topics.chunks(MAX_TOPICS) {
+            all.append(&mut self.describe_configs(target, TOPIC, topics, keys)?);
+        }
+        Ok(all)
     }
 
     fn describe_configs(
@@ -165,21 +176,43 @@ impl AdminClient {
         validate_only: bool,
     ) -> AdminResult<()> {
         let (target, resource_type, name) = resource.address();
-        let configs = changes.iter().map(|(name, value)| AlterableConfig {
-            name: name.as_str().into(),
-            // SET is 0 and DELETE is 1.
-            config_operation: value.is_none().into(),
-            value: value.as_deref().map(Into::into),
+        self.alter_resources(target, resource_type, &[(&name, changes)], validate_only, |_, error| error)
+    }
+
+    /// Lets the cluster check the changes to distinct topics. An error names its topic.
+    pub(super) fn validate_topic_configs(&self, topics: &[(&str, &ConfigChanges)]) -> AdminResult<()> {
+        let validate = |topics| self.alter_resources(Target::Any, TOPIC, topics, true, |name, error| error.about(name));
+        topics.chunks(MAX_TOPICS).try_for_each(validate)
+    }
+
+    /// `explain` receives the name and the error of the first resource that fails.
+    fn alter_resources(
+        &self,
+        target: Target<'_>,
+        resource_type: i8,
+        changes: &[(&str, &ConfigChanges)],
+        validate_only: bool,
+        explain: fn(&str, AdminError) -> AdminError,
+    ) -> AdminResult<()> {
+        let resources = changes.iter().map(|(name, changes)| {
+            let configs = changes.iter().map(|(name, value)| AlterableConfig {
+                name: name.as_str().into(),
+                // SET is 0 and DELETE is 1.
+                config_operation: value.is_none().into(),
+                value: value.as_deref().map(Into::into),
+            });
+            AlterConfigsResource { resource_type, resource_name: (*name).into(), configs: configs.collect() }
         });
-        let resources = vec![AlterConfigsResource {
-            resource_type,
-            resource_name: name.as_str().into(),
-            configs: configs.collect(),
-        }];
-        let request = IncrementalAlterConfigsRequest { resources, validate_only };
+        let request = IncrementalAlterConfigsRequest { resources: resources.collect(), validate_only };
         self.change_idempotent(target, &request, 0..=1, |response| {
-            let result = response.responses.first().ok_or_else(omitted)?;
-            check_resource(ApiKey::IncrementalAlterConfigs, &name, result.error_code, result.error_message.as_deref())
+            if response.responses.len() < changes.len() {
+                return Err(omitted());
+            }
+            response.responses.iter().try_for_each(|it| {
+                let message = it.error_message.as_deref();
+                check_resource(ApiKey::IncrementalAlterConfigs, &it.resource_name, it.error_code, message)
+                    .map_err(|error| explain(&it.resource_name, error))
+            })
         })
     }
 }

@@ -6,9 +6,10 @@
 use std::fmt;
 use std::time::{Duration, Instant};
 
+use records::{Record, RecordFilter};
+
 use super::clock::now;
 use super::error::AdminResult;
-use super::records::{Record, RecordFilter};
 
 /// A poll or a page begins to decode no further record after this time.
 const DECODING_TIME: Duration = Duration::from_secs(2);

@@ -9,7 +9,7 @@ use super::configs::{ConfigSource, Configs};
 use super::metadata::TopicInfo;
 use super::offsets::OffsetSpec;
 
-const CLEANUP_POLICY: &str = "cleanup.policy";
+pub(super) const CLEANUP_POLICY: &str = "cleanup.policy";
 
 /// Returns the topic config of which the broker config `name` is the default, if that config can delete records.
 pub(super) fn topic_config_of(name: &str) -> Option<&'static str> {

@@ -21,6 +21,7 @@ use units::count;
 use wire::protocol::messages::list_groups::ListGroupsRequest;
 
 pub(crate) use self::lag::LagTrend;
+pub(super) use self::offsets::MAX_COMMITTED;
 use super::clock::now;
 use super::metadata::{ClusterInfo, as_value};
 use super::routing::omitted;

@@ -33,20 +33,21 @@ pub(crate) struct ReplicaInfo {
 }
 
 impl AdminClient {
-    /// Describes the directories of each broker, with the replicas of `topic` or else of all topics.
+    /// Describes the directories of each broker, with the replicas of `topics` or else of all topics.
     pub(crate) fn log_dirs(
         &self,
         brokers: impl IntoIterator<Item = i32>,
-        topic: Option<&TopicInfo>,
+        topics: Option<&[TopicInfo]>,
     ) -> Results<i32, Vec<LogDir>> {
-        in_parallel(brokers, |broker| self.log_dirs_of(*broker, topic))
+        in_parallel(brokers, |broker| self.log_dirs_of(*broker, topics))
     }
 
-    pub(super) fn log_dirs_of(&self, broker: i32, topic: Option<&TopicInfo>) -> AdminResult<Vec<LogDir>> {
-        let topics = topic.map(|topic| {
+    pub(super) fn log_dirs_of(&self, broker: i32, topics: Option<&[TopicInfo]>) -> AdminResult<Vec<LogDir>> {
+        let requested = |topic: &TopicInfo| {
             let partitions = topic.partitions.iter().map(|it| it.partition).collect();
-            vec![DescribableLogDirTopic { topic: topic.name.as_str().into(), partitions }]
-        });
+            DescribableLogDirTopic { topic: topic.name.clone().into(), partitions }
+        };
+        let topics = topics.map(|topics| topics.iter().map(requested).collect());
         self.read(Target::Broker(broker), &DescribeLogDirsRequest { topics }, 1..=4, |response| {
             check_error(response.error_code, None)?;
             let topics = response.results.iter().flat_map(|dir| &dir.topics);

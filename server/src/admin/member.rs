@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use records::{Record, partition_runs};
 use wire::protocol::messages::consumer_group_heartbeat::{ConsumerGroupHeartbeatRequest, RequestTopicPartitions};
 use wire::protocol::messages::offset_commit::{
     OffsetCommitRequest, OffsetCommitRequestPartition, OffsetCommitRequestTopic,
@@ -17,9 +18,9 @@ use super::client::{AdminClient, CoordinatorType, Target};
 use super::clock::{now, sleep};
 use super::connection::random_bytes;
 use super::error::{AdminError, AdminResult, check_resource};
+use super::groups::MAX_COMMITTED;
 use super::metadata::{TopicInfo, TopicPartition};
 use super::reader::{Polled, ReadOptions, RecordReader};
-use super::records::Record;
 
 /// The time that the member has to give up a partition, as with Kafka's `max.poll.interval.ms`.
 const REBALANCE_TIMEOUT_MS: i32 = 300_000;
@@ -67,6 +68,13 @@ impl<'a> GroupReader<'a> {
         })
     }
 
+    /// Returns the number of offsets that the group would skip if this member were assigned all partitions now.
+    pub(crate) fn skipped_offsets(&self) -> AdminResult<i64> {
+        let partitions = Vec::from_iter(self.reader.topics().flat_map(TopicInfo::topic_partitions));
+        let starts = self.reader.group_starts(&partitions, &self.committed_offsets(&partitions)?)?;
+        Ok(starts.into_values().map(|(_, skipped)| skipped).sum())
+    }
+
     fn coordinator(&self) -> Target<'a> {
         Target::Coordinator(CoordinatorType::Group, self.group)
     }
@@ -98,11 +106,30 @@ impl<'a> GroupReader<'a> {
         for (partition, offsets) in self.reader.remaining() {
             self.positions.entry(partition.clone()).and_modify(|(next, _)| *next = offsets.start);
         }
-        for (partition, offset) in unprocessed.iter().filter_map(|it| Some((self.reader.partition_of(it), it.offset?)))
-        {
-            self.positions.entry(partition).and_modify(|(next, _)| *next = offset.min(*next));
+        for first in partition_runs(&unprocessed).into_iter().map(|run| &run[0]) {
+            if let Some(((next, _), offset)) =
+                self.positions.get_mut(&self.reader.partition_of(first)).zip(first.offset)
+            {
+                *next = offset.min(*next);
+            }
         }
         self.unprocessed = unprocessed;
+        self.commit_positions()
+    }
+
+    /// Commits the last poll only up to the last of the `processed` records in each partition, and leaves the group.
+    /// The later records that the filter has rejected remain for the next member.
+    pub(crate) fn finish(mut self, processed: &[Record]) -> AdminResult<()> {
+        for last in partition_runs(processed).into_iter().filter_map(<[Record]>::last) {
+            if let Some(((next, _), offset)) = self.positions.get_mut(&self.reader.partition_of(last)).zip(last.offset)
+            {
+                *next = offset + 1;
+            }
+        }
+        self.commit_positions()
+    }
+
+    fn commit_positions(&mut self) -> AdminResult<()> {
         let result = match self.send_commit() {
             // The epoch has risen since the last heartbeat, which this one learns. It keeps the assignment.
             Err(error) if error.code == Some(ErrorCode::StaleMemberEpoch) => {
@@ -116,15 +143,18 @@ impl<'a> GroupReader<'a> {
     fn send_commit(&mut self) -> AdminResult<()> {
         let changed = self.positions.iter().filter(|(_, (next, committed))| *committed != Some(*next));
         let changed = Vec::from_iter(changed.map(|(key, _)| key.clone()));
-        if changed.is_empty() {
-            return Ok(());
-        }
+        changed.chunks(MAX_COMMITTED).try_for_each(|keys| self.send_offsets(keys))?;
+        self.positions.values_mut().for_each(|(next, committed)| *committed = Some(*next));
+        Ok(())
+    }
+
+    fn send_offsets(&self, keys: &[TopicPartition]) -> AdminResult<()> {
         let partition = |key: &TopicPartition| OffsetCommitRequestPartition {
             partition_index: key.partition,
             committed_offset: self.positions[key].0,
             ..Default::default()
         };
-        let topics = TopicPartition::by_topic(&changed).map(|(name, keys)| OffsetCommitRequestTopic {
+        let topics = TopicPartition::by_topic(keys).map(|(name, keys)| OffsetCommitRequestTopic {
             name: name.into(),
             partitions: keys.iter().map(partition).collect(),
             ..Default::default()
@@ -139,9 +169,7 @@ impl<'a> GroupReader<'a> {
         self.admin.change_idempotent(self.coordinator(), &request, 9..=9, |response| {
             let mut partitions = response.topics.iter().flat_map(|topic| &topic.partitions);
             partitions.try_for_each(|it| check_resource(ApiKey::OffsetCommit, self.group, it.error_code, None))
-        })?;
-        self.positions.values_mut().for_each(|(next, committed)| *committed = Some(*next));
-        Ok(())
+        })
     }
 
     /// Gives up all partitions if the coordinator has removed this member, for example after a blocked output.
@@ -166,14 +194,15 @@ impl<'a> GroupReader<'a> {
     }
 
     fn heartbeat(&mut self) -> AdminResult<()> {
-        let owned = self.reader.topics().map(|topic| {
-            let keys = self.positions.keys().filter(|key| key.topic == topic.name);
-            RequestTopicPartitions { topic_id: topic.id, partitions: keys.map(|key| key.partition).collect() }
+        let keys = Vec::from_iter(self.positions.keys().cloned());
+        let owned = TopicPartition::by_topic(&keys).map(|(name, keys)| RequestTopicPartitions {
+            topic_id: self.reader.id_of(name),
+            partitions: indexes(keys),
         });
         let request = ConsumerGroupHeartbeatRequest {
             rebalance_timeout_ms: REBALANCE_TIMEOUT_MS,
             subscribed_topic_names: Some(self.reader.topics().map(|topic| topic.name.as_str().into()).collect()),
-            topic_partitions: Some(owned.filter(|it| !it.partitions.is_empty()).collect()),
+            topic_partitions: Some(owned.collect()),
             ..self.heartbeat_request(self.epoch)
         };
         let (epoch, interval_ms, assigned) = self.admin.read(self.coordinator(), &request, 1..=1, |response| {
@@ -181,9 +210,10 @@ impl<'a> GroupReader<'a> {
             check_resource(ApiKey::ConsumerGroupHeartbeat, self.group, response.error_code, message)?;
             let assigned = response.assignment.as_ref().map(|assignment| {
                 let mut keys = BTreeSet::new();
-                for topic in self.reader.topics() {
-                    let own = assignment.topic_partitions.iter().filter(|it| it.topic_id == topic.id);
-                    keys.extend(own.flat_map(|it| &it.partitions).map(|it| TopicPartition::new(&topic.name, *it)));
+                for assigned in &assignment.topic_partitions {
+                    if let Some(topic) = self.reader.topic_with_id(assigned.topic_id) {
+                        keys.extend(assigned.partitions.iter().map(|index| TopicPartition::new(&topic.name, *index)));
+                    }
                 }
                 keys
             });
@@ -206,11 +236,9 @@ impl<'a> GroupReader<'a> {
             return Ok(());
         }
         let committed = self.committed_offsets(&added)?;
-        for (name, keys) in TopicPartition::by_topic(&added) {
-            for (key, start) in self.reader.start(name, &indexes(keys), &committed)? {
-                let known = committed.get(&key).copied();
-                self.positions.insert(key, (start, known));
-            }
+        for (key, start) in self.reader.start(&added, &committed)? {
+            let known = committed.get(&key).copied();
+            self.positions.insert(key, (start, known));
         }
         Ok(())
     }

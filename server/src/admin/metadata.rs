@@ -135,6 +135,14 @@ impl TopicInfo {
         self.partitions.iter().map(|it| TopicPartition::new(&self.name, it.partition))
     }
 
+    /// Returns the partitions with `indexes`, or all if there are none.
+    pub(super) fn select(&self, indexes: &[i32]) -> AdminResult<Vec<TopicPartition>> {
+        if indexes.is_empty() {
+            return Ok(self.topic_partitions().collect());
+        }
+        indexes.iter().map(|index| Ok(TopicPartition::new(&self.name, self.partition(*index)?.partition))).collect()
+    }
+
     fn from_response(topic: MetadataResponseTopic<'_>) -> (String, AdminResult<TopicInfo>) {
         let name = topic.name.as_deref().unwrap_or_default().to_owned();
         let partitions = topic.partitions.into_iter().map(|it| PartitionInfo {
@@ -198,27 +206,40 @@ impl AdminClient {
 
     /// Returns one topic. If it does not exist, the error suggests a similar name.
     pub(crate) fn topic(&self, name: &str) -> AdminResult<TopicInfo> {
-        let missing = || AdminError::from_code(ErrorCode::UnknownTopicOrPartition, None);
-        self.find_topics(&[name])?.remove(name).unwrap_or_else(|| Err(missing())).map_err(|error| {
-            // A page that keeps asking for a deleted topic must not make the broker list all topics each time.
-            if error.kind != ErrorKind::NotFound || self.is_for_http() {
-                return error;
-            }
-            let topics = self.topics().unwrap_or_default();
-            match did_you_mean(name, topics.iter().map(|topic| topic.name.as_str())).trim_start() {
-                "" => error.and("Run `corelog topic list` to see the topics"),
-                suggestion => error.and(suggestion),
-            }
-        })
+        Ok(self.named_topics(&[name])?.remove(0))
     }
 
-    /// Fails if `topic` has been deleted, even if a new topic has its name.
-    pub(super) fn check_still_exists(&self, topic: &TopicInfo) -> AdminResult<()> {
-        match self.find_topics(&[&topic.name])?.remove(&topic.name) {
-            Some(Ok(current)) if current.id == topic.id => Ok(()),
+    /// Like [`AdminClient::topic`] for each of `names`, with one request.
+    pub(crate) fn named_topics(&self, names: &[&str]) -> AdminResult<Vec<TopicInfo>> {
+        let found = self.find_topics(names)?;
+        let missing = || AdminError::from_code(ErrorCode::UnknownTopicOrPartition, None);
+        let topic = |name: &&str| {
+            found.get(*name).cloned().unwrap_or_else(|| Err(missing())).map_err(|error| self.suggest_topic(name, error))
+        };
+        names.iter().map(topic).collect()
+    }
+
+    fn suggest_topic(&self, name: &str, error: AdminError) -> AdminError {
+        // A page that keeps asking for a deleted topic must not make the broker list all topics each time.
+        if error.kind != ErrorKind::NotFound || self.is_for_http() {
+            return error;
+        }
+        let topics = self.topics().unwrap_or_default();
+        match did_you_mean(name, topics.iter().map(|topic| topic.name.as_str())).trim_start() {
+            "" => error.and("Run `corelog topic list` to see the topics"),
+            suggestion => error.and(suggestion),
+        }
+    }
+
+    /// Describes the distinct `topics` again. Fails if one has been deleted, even if a new topic has its name.
+    pub(super) fn current_topics(&self, topics: &[&TopicInfo]) -> AdminResult<Vec<TopicInfo>> {
+        let mut found = self.find_topics(&Vec::from_iter(topics.iter().map(|topic| topic.name.as_str())))?;
+        let current = |topic: &&TopicInfo| match found.remove(&topic.name) {
+            Some(Ok(current)) if current.id == topic.id => Ok(current),
             Some(Err(error)) if error.kind != ErrorKind::NotFound => Err(error),
             _ => Err(AdminError::new(ErrorKind::NotFound, format!("Topic {} has been deleted", topic.name))),
-        }
+        };
+        topics.iter().map(current).collect()
     }
 
     /// Returns each of the named topics, or the reason why it cannot be described. No topic is created.

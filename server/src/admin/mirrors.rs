@@ -51,15 +51,26 @@ impl AdminClient {
 
     /// Returns the results of [`AdminClient::mirror`] and [`AdminClient::mirror_topics`].
     pub(crate) fn mirror_with_topics(&self, name: &str) -> AdminResult<(MirrorStatus, Vec<TopicStatus>)> {
+        self.mirror_with_some_topics(name, None, usize::MAX)
+    }
+
+    /// Like [`AdminClient::mirror_with_topics`], for the partitions `after` a topic and a partition index. The first
+    /// `limit` topics are complete, and at least one more follows them if there is one.
+    pub(crate) fn mirror_with_some_topics(
+        &self,
+        name: &str,
+        after: Option<(&str, i32)>,
+        limit: usize,
+    ) -> AdminResult<(MirrorStatus, Vec<TopicStatus>)> {
         self.on_runner(|runner, mirrors| {
             let status = find(mirrors, name)?;
             let mut topics = Vec::new();
-            let mut after = None;
+            let mut after = after.map(|(topic, index)| (topic.to_owned(), index));
             loop {
                 let page: TopicPage = self.read_json(runner, API, &about(name, Action::Topics(after)))?;
                 append_page(&mut topics, page.topics);
                 after = page.next;
-                if after.is_none() {
+                if after.is_none() || topics.len() > limit {
                     return Ok((status, topics));
                 }
             }

@@ -18,7 +18,6 @@ mod error;
 pub(crate) mod explain;
 pub(crate) mod features;
 pub(crate) mod groups;
-pub(crate) mod json_path;
 pub(crate) mod log_dirs;
 pub(crate) mod member;
 pub(crate) mod metadata;
@@ -31,7 +30,6 @@ pub(crate) mod quorum;
 pub(crate) mod quotas;
 pub(crate) mod reader;
 mod reassignments;
-pub(crate) mod records;
 mod remote;
 mod routing;
 pub(crate) mod scan;
@@ -43,6 +41,8 @@ pub(crate) mod transactions;
 pub(crate) mod users;
 pub(crate) mod values;
 pub(crate) mod writer;
+
+pub(crate) use ::records;
 
 pub(crate) use self::client::{AdminClient, ConnectionPool, CoordinatorType, Target};
 pub(crate) use self::connection::Versions;

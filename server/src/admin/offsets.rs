@@ -163,20 +163,14 @@ impl AdminClient {
         Ok(fetched.into_iter().filter_map(|(key, ends)| Some((key, ends.ok()?))).collect())
     }
 
-    /// Returns the log start offsets of `partitions`, or else of all partitions.
-    pub(super) fn log_starts(
-        &self,
-        topic: &TopicInfo,
-        partitions: &[i32],
-    ) -> AdminResult<BTreeMap<TopicPartition, i64>> {
-        partitions.iter().try_for_each(|index| topic.partition(*index).map(drop))?;
-        let keys = topic.topic_partitions().filter(|it| partitions.is_empty() || partitions.contains(&it.partition));
-        self.every_offset(keys, OffsetSpec::Earliest)
-    }
-
     /// Returns the offsets from the log start to the high watermark of `partitions`, or else of all partitions.
     pub(super) fn log_ranges(&self, topic: &TopicInfo, partitions: &[i32]) -> AdminResult<LogRanges> {
-        let starts = self.log_starts(topic, partitions)?;
+        self.log_ranges_of(topic.select(partitions)?)
+    }
+
+    /// Like [`AdminClient::log_ranges`], for partitions of any topics.
+    pub(super) fn log_ranges_of(&self, partitions: Vec<TopicPartition>) -> AdminResult<LogRanges> {
+        let starts = self.every_offset(partitions.into_iter(), OffsetSpec::Earliest)?;
         let ends = self.every_offset(starts.keys().cloned(), OffsetSpec::Latest)?;
         Ok(starts.into_iter().zip(ends.into_values()).map(|((key, start), end)| (key, start..end.max(start))).collect())
     }

@@ -5,11 +5,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use corelog_broker::http_memory::RequestMemory;
 use engine_client::quota::QuotaLimit;
-use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic, PartitionData};
-use wire::protocol::{ApiKey, ErrorCode};
-use wire::record::control::parse_marker;
-use wire::record::{BatchError, BatchView, CompressionError, Scratch, TimestampType, batches};
+use records::{BatchDecoder, DecodeError, Fetched, Record, RecordFilter};
+use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
+use wire::protocol::{ApiKey, ErrorCode, Uuid};
 
 use super::client::{AdminClient, Target};
 use super::clock::{Backoff, now, sleep};
@@ -17,7 +17,6 @@ use super::decoding::{RecordDecoder, Undecoded, decode_and_filter};
 use super::error::{AdminError, AdminResult, ErrorKind, check_error, check_resource};
 use super::metadata::{TopicInfo, TopicPartition};
 use super::offsets::{LogRanges, OffsetSpec, Position};
-use super::records::{Data, Header, Record, RecordFilter};
 use super::routing::{Results, omitted};
 
 /// How long a broker holds a fetch when the previous one found no records.
@@ -27,12 +26,6 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 const MAX_THROTTLED_TIME: Duration = Duration::from_mins(1);
 /// The interval at which a reader without an end looks for added partitions.
 const NEW_PARTITION_INTERVAL: Duration = Duration::from_secs(3);
-/// The limit for one decompressed batch.
-const MAX_BATCH_BYTES: usize = 256 << 20;
-/// The first limit for decompression. It doubles while a batch does not fit, so that memory is reserved as needed.
-const MIN_PLAIN_BYTES: usize = 128 << 10;
-/// The memory for decompression, as a multiple of its limit: a growing buffer, and the window of the codec.
-const DECOMPRESSION_FACTOR: usize = 3;
 /// The smallest part of a fetch that each partition may fill.
 const MIN_PARTITION_BYTES: i32 = 128 << 10;
 
@@ -74,6 +67,8 @@ pub(crate) struct RecordReader<'a> {
     admin: &'a AdminClient,
     /// By name. There is at least one.
     topics: BTreeMap<String, ReadTopic>,
+    /// The names of the topics by their ids.
+    names: BTreeMap<Uuid, String>,
     options: ReadOptions,
     /// The offsets that remain to be read. A finished partition is removed.
     remaining: BTreeMap<TopicPartition, Range<i64>>,
@@ -99,26 +94,6 @@ struct ReadTopic {
     initial_partitions: i32,
 }
 
-/// One partition's part of a fetch response.
-#[derive(Default)]
-struct Fetched {
-    batches: Vec<u8>,
-    /// The first offset and the producer id of each aborted transaction that overlaps the batches.
-    aborted: BTreeSet<(i64, i64)>,
-    readable_end: i64,
-    /// The throttle time of the whole response.
-    throttle: Duration,
-}
-
-impl Fetched {
-    fn new(data: &PartitionData<'_>, is_read_committed: bool, throttle: Duration) -> Fetched {
-        let slices: Vec<&[u8]> = data.records.iter().flat_map(|records| records.slices()).collect();
-        let aborted = data.aborted_transactions.iter().flatten().map(|it| (it.first_offset, it.producer_id));
-        let readable_end = if is_read_committed { data.last_stable_offset } else { data.high_watermark };
-        Fetched { batches: slices.concat(), aborted: aborted.collect(), readable_end, throttle }
-    }
-}
-
 impl<'a> RecordReader<'a> {
     /// Resolves the start and end positions. Fails if a partition has no leader, rather than omit its records.
     pub(crate) fn new(admin: &'a AdminClient, topic: &str, options: ReadOptions) -> AdminResult<RecordReader<'a>> {
@@ -131,10 +106,8 @@ impl<'a> RecordReader<'a> {
         topics: Vec<TopicInfo>,
         options: ReadOptions,
     ) -> AdminResult<RecordReader<'a>> {
-        let mut starts = BTreeMap::new();
-        for topic in &topics {
-            starts.append(&mut admin.log_starts(topic, &options.partitions)?);
-        }
+        let selected = topics.iter().map(|topic| topic.select(&options.partitions)).collect::<AdminResult<Vec<_>>>()?;
+        let starts = admin.every_offset(selected.into_iter().flatten(), OffsetSpec::Earliest)?;
         let known_ends = admin.known_ends(&starts)?;
         let others = || starts.keys().filter(|key| !known_ends.contains_key(key)).cloned();
         let mut ends = admin.every_offset(others(), OffsetSpec::Latest)?;
@@ -202,6 +175,7 @@ impl<'a> RecordReader<'a> {
             |info: TopicInfo| (info.name.clone(), ReadTopic { initial_partitions: info.partitions.len() as i32, info });
         RecordReader {
             admin,
+            names: topics.iter().map(|topic| (topic.id, topic.name.clone())).collect(),
             topics: topics.into_iter().map(entry).collect(),
             options,
             remaining,
@@ -217,30 +191,74 @@ impl<'a> RecordReader<'a> {
         }
     }
 
-    /// Begins to read `partitions` of one of the reader's topics at their `committed` offsets, and returns the first
-    /// offset of each. A partition without such an offset, or with one beyond its end, begins at the position in the
-    /// reader's options.
-    pub(super) fn start(
-        &mut self,
-        name: &str,
-        partitions: &[i32],
+    /// Returns the offset at which a group begins in each of `partitions`, and the number of offsets that it skips there.
+    ///
+    /// A partition without a `committed` offset, or with one beyond its end, begins at the position in the reader's
+    /// options. A partition that is newer than the reader begins at its start instead.
+    pub(super) fn group_starts(
+        &self,
+        partitions: &[TopicPartition],
         committed: &BTreeMap<TopicPartition, i64>,
-    ) -> AdminResult<Vec<(TopicPartition, i64)>> {
-        let topic = &mut self.topics.get_mut(name).expect("the reader has the topic").info;
-        // A new partition can reach the group's coordinator before it reaches this client's broker.
-        let mut backoff = Backoff::new(self.admin.timeout());
-        while partitions.iter().any(|index| topic.partition(*index).is_err()) && backoff.wait() {
-            self.admin.check_still_exists(topic)?;
-            *topic = self.admin.topic(name)?;
-        }
-        let logs = self.admin.log_ranges(topic, partitions)?;
-        let mut starts = Vec::new();
-        for (key, default) in self.admin.resolve(&logs, self.options.from)? {
-            let start = committed.get(&key).copied().filter(|offset| *offset <= logs[&key].end).unwrap_or(default);
-            self.remaining.insert(key.clone(), start..i64::MAX);
-            starts.push((key, start));
+    ) -> AdminResult<BTreeMap<TopicPartition, (i64, i64)>> {
+        let mut logs = self.admin.log_ranges_of(partitions.to_vec())?;
+        let mut starts = BTreeMap::new();
+        logs.retain(|key, log| {
+            let added_start = self.is_added(key).then_some(log.start);
+            let start = committed.get(key).copied().filter(|offset| *offset <= log.end).or(added_start);
+            starts.extend(start.map(|start| (key.clone(), (start, 0))));
+            start.is_none()
+        });
+        for (key, start) in self.admin.resolve(&logs, self.options.from)? {
+            let skipped = start - logs[&key].start;
+            starts.insert(key, (start, skipped));
         }
         Ok(starts)
+    }
+
+    /// Begins to read `partitions` of the reader's topics at their [starts](RecordReader::group_starts), and returns
+    /// those.
+    pub(super) fn start(
+        &mut self,
+        partitions: &[TopicPartition],
+        committed: &BTreeMap<TopicPartition, i64>,
+    ) -> AdminResult<Vec<(TopicPartition, i64)>> {
+        // A new partition can reach the group's coordinator before it reaches this client's broker.
+        let mut backoff = Backoff::new(self.admin.timeout());
+        while partitions.iter().any(|key| self.topics[&key.topic].info.partition(key.partition).is_err())
+            && backoff.wait()
+        {
+            let known = TopicPartition::by_topic(partitions).map(|(name, _)| &self.topics[name].info);
+            for topic in self.admin.current_topics(&Vec::from_iter(known))? {
+                self.topics.entry(topic.name.clone()).and_modify(|known| known.info = topic);
+            }
+        }
+        let starts = self.group_starts(partitions, committed)?;
+        self.remaining.extend(starts.iter().map(|(key, (start, _))| (key.clone(), *start..i64::MAX)));
+        Ok(starts.into_iter().map(|(key, (start, _))| (key, start)).collect())
+    }
+
+    /// Returns true if the partition is newer than the reader.
+    fn is_added(&self, key: &TopicPartition) -> bool {
+        key.partition >= self.topics[&key.topic].initial_partitions
+    }
+
+    /// Returns the offset below which no record of the partition is returned. A reader whose first offset was beyond
+    /// the end of a partition has begun at that end.
+    fn min_offset(&self, key: &TopicPartition) -> i64 {
+        match (self.options.from, self.next_partition_check) {
+            (Position::Offset(first), Some(_)) if !self.is_added(key) => first,
+            _ => 0,
+        }
+    }
+
+    /// Returns the reader's topic that has `id`.
+    pub(super) fn topic_with_id(&self, id: Uuid) -> Option<&TopicInfo> {
+        Some(&self.topics[self.names.get(&id)?].info)
+    }
+
+    /// Returns the id of one of the reader's topics.
+    pub(super) fn id_of(&self, name: &str) -> Uuid {
+        self.topics[name].info.id
     }
 
     /// Returns the topics, sorted by name.
@@ -340,9 +358,13 @@ impl<'a> RecordReader<'a> {
             .admin
             .per_leader(self.remaining.keys().cloned(), |leader, keys| self.fetch(leader, keys, fetch_bytes))?;
         let (mut polled, mut failures, admin) = (Polled::default(), Vec::new(), self.admin);
-        let reserve = |bytes| admin.reserve(bytes);
+        // This runs for each record.
+        let is_measured = RequestMemory::with_current(|memory| memory.is_some());
+        let reserve = |bytes| if is_measured { admin.reserve(bytes).map_err(|error| error.message) } else { Ok(()) };
+        let record_decoder = self.options.decoder.as_deref();
+        let is_framed = record_decoder.map(|it| |record: &wire::record::Record<'_>| it.is_framed(record));
         let mut decoder = BatchDecoder::new(&self.options.filter, max_bytes.max(1), &reserve);
-        decoder.record_decoder = self.options.decoder.as_deref();
+        decoder.is_framed = is_framed.as_ref().map(|it| it as _);
         (self.polls, self.is_idle) = (self.polls + 1, true);
         let mut throttle = Duration::ZERO;
         for (key, result) in fetched {
@@ -353,9 +375,14 @@ impl<'a> RecordReader<'a> {
                     self.is_idle &= fetched.batches.is_empty();
                     polled.fetched_bytes += fetched.batches.len();
                     self.readable_ends.insert(key.clone(), fetched.readable_end);
+                    decoder.min_offset = self.min_offset(&key);
                     let range = self.remaining.get_mut(&key).expect("only remaining partitions are fetched");
                     decoder.topic = (self.topics.len() > 1).then(|| key.topic.clone());
                     decoder.decode(fetched, key.partition, range).map_err(|error| {
+                        let error = match error {
+                            DecodeError::Corrupt(reason) => AdminError::new(ErrorKind::Other, reason),
+                            DecodeError::Overloaded(reason) => AdminError::new(ErrorKind::Overloaded, reason),
+                        };
                         error.about(format_args!("The batch at offset {} of {key} cannot be read", range.start))
                     })?;
                 }
@@ -368,18 +395,10 @@ impl<'a> RecordReader<'a> {
         }
         self.follow_quota(fetch_bytes as usize, polled.fetched_bytes, throttle)?;
         self.recover(failures, &mut polled)?;
-        // A reader whose first offset was beyond the end of a partition has begun at that end.
-        if let (Position::Offset(first), Some(_)) = (self.options.from, self.next_partition_check) {
-            let first_of = |key: &TopicPartition| match key.partition < self.topics[&key.topic].initial_partitions {
-                true => first,
-                false => 0,
-            };
-            polled.records.retain(|record| record.offset >= Some(first_of(&self.partition_of(record))));
-            polled.deleted.retain_mut(|(key, offsets)| {
-                offsets.start = offsets.start.max(first_of(key));
-                offsets.start < offsets.end
-            });
-        }
+        polled.deleted.retain_mut(|(key, offsets)| {
+            offsets.start = offsets.start.max(self.min_offset(key));
+            offsets.start < offsets.end
+        });
         self.remaining.retain(|_, range| !range.is_empty());
         Ok(polled)
     }
@@ -454,11 +473,11 @@ impl<'a> RecordReader<'a> {
             let throttle = Duration::from_millis(response.throttle_time_ms.max(0) as u64);
             // A broker that throttles the client responds without partitions.
             let mut results: BTreeMap<_, _> =
-                keys.iter().map(|key| (key.clone(), Ok(Fetched { throttle, ..Fetched::default() }))).collect();
+                keys.iter().map(|key| (key.clone(), Ok(Fetched::empty(throttle)))).collect();
             for topic in &response.responses {
                 // From version 13 on, a response has the topic's id in place of its name.
-                let is_named = |it: &&TopicInfo| it.name == *topic.topic || it.id == topic.topic_id;
-                let name = &self.topics().find(is_named).ok_or_else(omitted)?.name;
+                let named = self.topics.get(&*topic.topic).map(|it| &it.info);
+                let name = &named.or_else(|| self.topic_with_id(topic.topic_id)).ok_or_else(omitted)?.name;
                 results.extend(topic.partitions.iter().map(|it| {
                     let checked = check_resource(ApiKey::Fetch, name, it.error_code, None);
                     let fetched = checked.map(|()| Fetched::new(it, self.options.is_read_committed, throttle));
@@ -474,9 +493,8 @@ impl<'a> RecordReader<'a> {
         if failures.is_empty() {
             return Ok(());
         }
-        for name in BTreeSet::from_iter(failures.iter().map(|(key, _)| &key.topic)) {
-            self.admin.check_still_exists(&self.topics[name].info)?;
-        }
+        let names = BTreeSet::from_iter(failures.iter().map(|(key, _)| &key.topic));
+        self.admin.current_topics(&Vec::from_iter(names.into_iter().map(|name| &self.topics[name].info)))?;
         let is_out_of_range = |error: &AdminError| error.code == Some(ErrorCode::OffsetOutOfRange);
         let out_of_range = failures.iter().filter(|(_, error)| is_out_of_range(error)).map(|(key, _)| key.clone());
         let mut starts = self.admin.list_offsets(out_of_range, OffsetSpec::Earliest)?;
@@ -494,230 +512,5 @@ impl<'a> RecordReader<'a> {
         }
         sleep(RETRY_DELAY);
         Ok(())
-    }
-}
-
-fn corrupt(reason: impl ToString) -> AdminError {
-    AdminError::new(ErrorKind::Other, reason.to_string())
-}
-
-/// Collects the matching records of one poll.
-struct BatchDecoder<'a> {
-    filter: &'a RecordFilter,
-    /// If set, the records that name a schema are also collected if only their decoded form can match.
-    record_decoder: Option<&'a dyn RecordDecoder>,
-    has_framed_records: bool,
-    /// The value of [`Record::topic`] for the next records.
-    topic: Option<String>,
-    /// The bytes that may still be collected.
-    budget: usize,
-    reserve: &'a dyn Fn(usize) -> AdminResult<()>,
-    /// The size of a decompressed batch for which memory is reserved.
-    plain_limit: usize,
-    records: Vec<Record>,
-}
-
-impl<'a> BatchDecoder<'a> {
-    fn new(filter: &'a RecordFilter, budget: usize, reserve: &'a dyn Fn(usize) -> AdminResult<()>) -> BatchDecoder<'a> {
-        BatchDecoder {
-            filter,
-            record_decoder: None,
-            has_framed_records: false,
-            topic: None,
-            budget,
-            reserve,
-            plain_limit: 0,
-            records: Vec::new(),
-        }
-    }
-
-    /// Collects the records of `fetched` within `range` until the budget is spent, and advances `range`.
-    ///
-    /// A producer's transactional batches are aborted from the first offset of one of its aborted transactions up to its
-    /// next abort marker (KIP-98). The broker lists aborted transactions only for a `read_committed` fetch.
-    fn decode(&mut self, mut fetched: Fetched, partition: i32, range: &mut Range<i64>) -> AdminResult<()> {
-        let (mut aborting, mut scratch, mut plain) = (BTreeSet::new(), Scratch::new(), Vec::new());
-        for batch in batches(&fetched.batches) {
-            let batch = match batch {
-                // A broker may cut the last batch at the size limit.
-                Err(BatchError::Truncated { .. }) => break,
-                _ if self.budget == 0 || range.is_empty() => break,
-                Ok(batch) if batch.crc_ok() => batch,
-                Ok(_) => return Err(corrupt("its checksum is wrong")),
-                Err(error) => return Err(corrupt(error)),
-            };
-            while fetched.aborted.first().is_some_and(|(first_offset, _)| *first_offset <= batch.last_offset()) {
-                aborting.extend(fetched.aborted.pop_first().map(|(_, producer_id)| producer_id));
-            }
-            if batch.attributes().is_control() {
-                if parse_marker(&batch).ok().flatten().is_some_and(|marker| !marker.committed) {
-                    aborting.remove(&batch.producer_id());
-                }
-            } else if !(batch.attributes().is_transactional() && aborting.contains(&batch.producer_id())) {
-                let records = loop {
-                    match batch.records(&mut scratch, &mut plain, self.plain_limit) {
-                        Err(CompressionError::TooLarge(_)) if self.plain_limit < MAX_BATCH_BYTES => {
-                            self.raise_limit()?
-                        }
-                        records => break records.map_err(corrupt)?,
-                    }
-                };
-                for record in records {
-                    let record = record.map_err(corrupt)?;
-                    let offset = batch.base_offset().wrapping_add(record.offset_delta.into());
-                    if !range.contains(&offset) {
-                        continue;
-                    }
-                    if self.budget == 0 {
-                        return Ok(());
-                    }
-                    let is_framed = self.record_decoder.is_some_and(|decoder| decoder.is_framed(&record));
-                    if is_framed && self.filter.matches_headers(&record) || self.filter.matches(&record) {
-                        self.has_framed_records |= is_framed;
-                        let bytes = owned_bytes(&record) + self.topic.as_ref().map_or(0, String::len);
-                        (self.reserve)(bytes)?;
-                        self.budget = self.budget.saturating_sub(bytes);
-                        let topic = self.topic.clone();
-                        self.records.push(Record { topic, ..to_owned(&batch, &record, partition, offset) });
-                    }
-                    range.start = offset + 1;
-                }
-            }
-            range.start = range.start.max(batch.last_offset().saturating_add(1));
-        }
-        Ok(())
-    }
-
-    fn raise_limit(&mut self) -> AdminResult<()> {
-        let more = self.plain_limit.max(MIN_PLAIN_BYTES);
-        (self.reserve)(more * DECOMPRESSION_FACTOR)?;
-        self.plain_limit += more;
-        Ok(())
-    }
-}
-
-/// Returns [`Record::memory_bytes`] for the copy of `record`.
-fn owned_bytes(record: &wire::record::Record<'_>) -> usize {
-    let length = |field: Option<&[u8]>| field.map_or(0, <[u8]>::len);
-    let headers = record.headers().map(|(name, value)| size_of::<Header>() + name.len() + length(value));
-    size_of::<Record>() + length(record.key) + length(record.value) + headers.sum::<usize>()
-}
-
-fn to_owned(batch: &BatchView<'_>, record: &wire::record::Record<'_>, partition: i32, offset: i64) -> Record {
-    let timestamp = match batch.attributes().timestamp_type() {
-        TimestampType::LogAppendTime => batch.max_timestamp(),
-        TimestampType::CreateTime => batch.base_timestamp().wrapping_add(record.timestamp_delta),
-    };
-    // Spare capacity would exceed the reservation of `owned_bytes`.
-    let mut headers = Vec::with_capacity(record.headers().count());
-    headers.extend(record.headers().map(|(key, value)| Header { key: key.into(), value: value.map(Data::from) }));
-    Record {
-        partition: Some(partition),
-        offset: Some(offset),
-        timestamp: Some(timestamp),
-        key: record.key.map(Data::from),
-        value: record.value.map(Data::from),
-        headers,
-        ..Record::default()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use wire::record::batch::set_base_offset;
-    use wire::record::control::{EndTransactionMarker, end_transaction_marker};
-    use wire::record::{BatchBuilder, Codec};
-
-    use super::*;
-
-    /// Producer 1 aborts offsets 0 and 1 and commits 5 and 6. Producer 2 commits 2 and 3.
-    fn transactions() -> Fetched {
-        let data = |producer_id| {
-            let mut builder = BatchBuilder::new().producer(producer_id, 0, 0).transactional(true);
-            (0..2).for_each(|_| builder.append(0, None, Some(b"v"), &[]));
-            builder.finish()
-        };
-        let marker = |producer_id, committed| {
-            end_transaction_marker(
-                &EndTransactionMarker { committed, producer_id, producer_epoch: 0, coordinator_epoch: 0 },
-                0,
-            )
-        };
-        let log = [
-            (0, data(1)),
-            (2, data(2)),
-            (4, marker(1, false)),
-            (5, data(1)),
-            (7, marker(1, true)),
-            (8, marker(2, true)),
-        ];
-        let batches = log.map(|(offset, mut batch)| {
-            set_base_offset(&mut batch, offset);
-            batch
-        });
-        Fetched { batches: batches.concat(), aborted: BTreeSet::from([(0, 1)]), readable_end: 9, ..Fetched::default() }
-    }
-
-    fn offsets(fetched: Fetched, range: &mut Range<i64>, budget: usize) -> AdminResult<Vec<i64>> {
-        let filter = RecordFilter::default();
-        let mut decoder = BatchDecoder::new(&filter, budget, &|_| Ok(()));
-        decoder.decode(fetched, 0, range)?;
-        Ok(decoder.records.iter().filter_map(|record| record.offset).collect())
-    }
-
-    #[test]
-    fn aborted_records_and_markers_are_omitted() {
-        let mut range = 0..9;
-        assert_eq!(offsets(transactions(), &mut range, usize::MAX).unwrap(), [2, 3, 5, 6]);
-        assert!(range.is_empty());
-        assert_eq!(offsets(transactions(), &mut (3..6), usize::MAX).unwrap(), [3, 5]);
-    }
-
-    #[test]
-    fn a_small_budget_loses_no_record() {
-        let mut range = 0..9;
-        let polls: Vec<_> = (0..4).map(|_| offsets(transactions(), &mut range, 1).unwrap()).collect();
-        assert_eq!(polls, [[2], [3], [5], [6]]);
-    }
-
-    #[test]
-    fn the_headers_of_a_record_fit_into_its_reservation() {
-        let mut builder = BatchBuilder::new();
-        builder.append(0, None, None, &vec![(&b""[..], None); 1_025]);
-        let filter = RecordFilter::default();
-        let reserved = std::cell::Cell::new(0);
-        let reserve = |bytes| {
-            reserved.set(bytes);
-            Ok(())
-        };
-        let mut decoder = BatchDecoder::new(&filter, 1, &reserve);
-        decoder.decode(Fetched { batches: builder.finish(), ..Fetched::default() }, 0, &mut (0..1)).unwrap();
-        assert!(decoder.records[0].headers.capacity() * size_of::<Header>() <= reserved.get());
-    }
-
-    #[test]
-    fn a_compressed_batch_expands_only_into_reserved_memory() {
-        for codec in Codec::ALL.into_iter().filter(|codec| *codec != Codec::None) {
-            let mut builder = BatchBuilder::new().codec(codec);
-            builder.append(0, None, Some(&vec![0; 1 << 20]), &[]);
-            let (batches, filter) = (builder.finish(), RecordFilter::default());
-            let decode_within = |limit: usize| {
-                let left = std::cell::Cell::new(limit);
-                let reserve = |bytes| left.get().checked_sub(bytes).map(|rest| left.set(rest)).ok_or_else(omitted);
-                let fetched = Fetched { batches: batches.clone(), ..Fetched::default() };
-                BatchDecoder::new(&filter, 1, &reserve).decode(fetched, 0, &mut (0..1))
-            };
-            assert_eq!((decode_within(4 << 20), decode_within(8 << 20)), (Err(omitted()), Ok(())), "{codec:?}");
-        }
-    }
-
-    #[test]
-    fn a_cut_batch_is_left_for_later_and_a_corrupt_one_is_an_error() {
-        let (mut cut, mut range) = (transactions(), 0..9);
-        cut.batches.pop();
-        assert_eq!((offsets(cut, &mut range, usize::MAX).unwrap().len(), range.start), (4, 8));
-        let mut flipped = transactions();
-        *flipped.batches.last_mut().unwrap() ^= 1;
-        assert!(offsets(flipped, &mut (0..9), usize::MAX).is_err());
     }
 }

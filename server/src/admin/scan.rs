@@ -16,6 +16,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use records::Record;
+
 use self::cursor::MAX_PARTITIONS;
 pub(crate) use self::cursor::ScanCursor;
 use super::client::AdminClient;
@@ -24,7 +26,6 @@ use super::decoding::{RecordDecoder, Undecoded, decode_page};
 use super::error::AdminResult;
 use super::metadata::TopicPartition;
 use super::reader::{Polled, ReadOptions, RecordReader};
-use super::records::Record;
 
 /// A page ends after this time, even if it is empty.
 const PAGE_TIME: Duration = Duration::from_millis(600);
@@ -239,7 +240,7 @@ impl AdminClient {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::records::Data;
+    use records::Data;
 
     pub(super) fn record(partition: usize, offset: usize, timestamp: i64, bytes: usize) -> Record {
         let (partition, offset, timestamp) = (Some(partition as i32), Some(offset as i64), Some(timestamp));

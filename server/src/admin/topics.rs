@@ -1,5 +1,7 @@
 //! Lists, creates, changes, trims and deletes topics.
 
+mod draft;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -12,13 +14,13 @@ use wire::protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRec
 use wire::protocol::messages::delete_topics::{DeleteTopicState, DeleteTopicsRequest};
 use wire::protocol::{ApiKey, Uuid};
 
+use self::draft::Draft;
 use super::client::{AdminClient, Target};
 use super::configs::{ConfigChanges, ConfigResource, ConfigSource, Configs};
-use super::deletions;
-use super::error::{AdminError, AdminResult, ErrorKind, check_resource, did_you_mean};
+use super::error::{AdminError, AdminResult, ErrorKind, check_resource};
 use super::metadata::{PartitionInfo, TopicInfo, TopicPartition, as_text};
 use super::offsets::{OffsetSpec, Position};
-use super::routing::{Results, in_parallel, omitted};
+use super::routing::{Results, omitted};
 
 /// The value of [`DURABILITY`] with which a topic acknowledges records before their flush.
 pub(crate) const RELAXED: &str = "relaxed";
@@ -121,6 +123,10 @@ impl ConfigChange {
 }
 
 impl TopicChange {
+    fn config_changes(&self) -> ConfigChanges {
+        self.configs.iter().map(|it| (it.name.clone(), it.new.clone())).collect()
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
         self.old_partitions == Some(self.partitions) && self.configs.is_empty()
     }
@@ -186,7 +192,7 @@ impl AdminClient {
     fn leader_sizes(
         &self,
         topics: &[TopicInfo],
-        only: Option<&TopicInfo>,
+        only: Option<&[TopicInfo]>,
         silent: &BTreeSet<i32>,
     ) -> BTreeMap<TopicPartition, i64> {
         let leaders = topics.iter().flat_map(|topic| topic.topic_partitions().zip(&topic.partitions));
@@ -205,53 +211,64 @@ impl AdminClient {
     pub(crate) fn describe_topics(&self, mut topics: Vec<TopicInfo>) -> AdminResult<Vec<TopicDescription>> {
         self.mark_moves(&mut topics);
         let silent = self.silent_in_sync_brokers(&topics);
-        // Each topic with an offline partition waits for an election.
-        in_parallel(0..topics.len(), |index| self.describe_topic(&topics[*index], &silent)).into_values().collect()
-    }
-
-    fn describe_topic(&self, topic: &TopicInfo, silent: &BTreeSet<i32>) -> AdminResult<TopicDescription> {
-        let name = topic.name.as_str();
-        let (partitions, mut problems) = self.describe_partitions(topic, silent)?;
-        let configs = self.configs(ConfigResource::Topic(name));
-        problems.extend(configs.as_ref().err().map(|error| error.message.clone()));
-        let durability = self.durability(name).unwrap_or_else(|error| {
-            problems.insert(error.message);
-            None
+        let partitions = self.describe_partitions(&topics, &silent)?;
+        let names = Vec::from_iter(topics.iter().map(|topic| topic.name.as_str()));
+        let mut all_configs = self.topic_configs(&names, None);
+        let durabilities = self.durabilities(&names);
+        let descriptions = topics.iter().zip(partitions).map(|(topic, (partitions, mut problems))| {
+            let configs = match &mut all_configs {
+                Ok(all) => all.remove(&topic.name).unwrap_or_else(|| Err(omitted())),
+                Err(error) => Err(error.clone()),
+            };
+            let errors = configs.as_ref().err().into_iter().chain(durabilities.as_ref().err());
+            problems.extend(errors.map(|error| error.message.clone()));
+            TopicDescription {
+                name: topic.name.clone(),
+                id: topic.id,
+                is_internal: topic.is_internal,
+                replicas: replication_factor(topic),
+                max_records: partitions.iter().map(|it| Some((it.end_offset? - it.start_offset?).max(0))).sum(),
+                partitions,
+                silent_brokers: topic.in_sync_brokers().filter(|id| silent.contains(id)).collect(),
+                configs: configs.unwrap_or_default(),
+                durability: durabilities.as_ref().ok().and_then(|all| all.get(&topic.name).copied()),
+                problems: problems.into_iter().collect(),
+            }
         });
-        Ok(TopicDescription {
-            name: topic.name.clone(),
-            id: topic.id,
-            is_internal: topic.is_internal,
-            replicas: replication_factor(topic),
-            max_records: partitions.iter().map(|it| Some((it.end_offset? - it.start_offset?).max(0))).sum(),
-            partitions,
-            silent_brokers: topic.in_sync_brokers().filter(|id| silent.contains(id)).collect(),
-            configs: configs.unwrap_or_default(),
-            durability,
-            problems: problems.into_iter().collect(),
-        })
+        Ok(descriptions.collect())
     }
 
-    /// Describes the partitions that `topic` lists, without asking the `silent` brokers. Also returns the errors of
-    /// the other leaders.
+    /// Describes the partitions that each of `topics` lists, without asking the `silent` brokers. Also returns the
+    /// errors of each topic's other leaders.
     pub(crate) fn describe_partitions(
         &self,
-        topic: &TopicInfo,
+        topics: &[TopicInfo],
         silent: &BTreeSet<i32>,
-    ) -> AdminResult<(Vec<PartitionDescription>, BTreeSet<String>)> {
-        let has_leader = |it: &PartitionInfo| it.leader.is_some_and(|id| !silent.contains(&id));
-        let with_leader = || topic.topic_partitions().zip(&topic.partitions).filter(|(_, it)| has_leader(it));
-        let starts = self.list_offsets(with_leader().map(|(key, _)| key), OffsetSpec::Earliest)?;
+    ) -> AdminResult<Vec<(Vec<PartitionDescription>, BTreeSet<String>)>> {
+        let all = topics.iter().flat_map(|topic| topic.topic_partitions().zip(&topic.partitions));
+        let with_leader = all.filter(|(_, it)| it.leader.is_some_and(|id| !silent.contains(&id)));
+        let starts = self.list_offsets(with_leader.map(|(key, _)| key), OffsetSpec::Earliest)?;
         let responsive = starts.iter().filter(|(_, start)| start.is_ok()).map(|(key, _)| key.clone());
         let ends = self.list_offsets(responsive, OffsetSpec::Latest)?;
-        let sizes = self.leader_sizes(std::slice::from_ref(topic), Some(topic), silent);
-        let errors = starts.values().chain(ends.values()).filter_map(|it| it.as_ref().err());
-        let problems = BTreeSet::from_iter(errors.map(|error| error.message.clone()));
-        let partitions = topic.topic_partitions().zip(&topic.partitions).map(|(key, info)| {
-            let [start_offset, end_offset] = [&starts, &ends].map(|all| Some(all.get(&key)?.as_ref().ok()?.offset));
-            PartitionDescription { info: info.clone(), start_offset, end_offset, size_bytes: sizes.get(&key).copied() }
-        });
-        Ok((partitions.collect(), problems))
+        let sizes = self.leader_sizes(topics, Some(topics), silent);
+        let describe = |topic: &TopicInfo| {
+            let mut problems = BTreeSet::new();
+            let partitions = topic.topic_partitions().zip(&topic.partitions).map(|(key, info)| {
+                let [start_offset, end_offset] = [&starts, &ends].map(|all| {
+                    let listed = all.get(&key)?.as_ref();
+                    problems.extend(listed.err().map(|error| error.message.clone()));
+                    Some(listed.ok()?.offset)
+                });
+                PartitionDescription {
+                    info: info.clone(),
+                    start_offset,
+                    end_offset,
+                    size_bytes: sizes.get(&key).copied(),
+                }
+            });
+            (partitions.collect(), problems)
+        };
+        Ok(topics.iter().map(describe).collect())
     }
 
     /// Creates a topic. With `validate_only`, the cluster only checks that it could.
@@ -310,19 +327,33 @@ impl AdminClient {
         self.mark_moves(topics.values_mut().flatten());
         let configs = self.topic_configs(&names, None)?;
         let durabilities = if prune { self.durabilities(&names)? } else { BTreeMap::new() };
-        let plan = |spec: &TopicSpec| match topics.get(&spec.name).ok_or_else(omitted)? {
-            Ok(topic) => {
-                let configs = configs.get(&spec.name).ok_or_else(omitted)?.as_ref().map_err(Clone::clone)?;
-                let mut spec = spec.clone();
-                if durabilities.get(&spec.name).is_some_and(|it| it.is_relaxed && it.is_relaxed_by_default) {
-                    spec.configs.entry(DURABILITY.to_owned()).or_insert(Some(RELAXED.to_owned()));
+        let mut drafts = Vec::new();
+        let mut changes = BTreeMap::new();
+        let mut plan = |spec: &TopicSpec| {
+            match topics.get(&spec.name).ok_or_else(omitted)? {
+                Ok(topic) => {
+                    let configs = configs.get(&spec.name).ok_or_else(omitted)?.as_ref().map_err(Clone::clone)?;
+                    let mut spec = spec.clone();
+                    if durabilities.get(&spec.name).is_some_and(|it| it.is_relaxed && it.is_relaxed_by_default) {
+                        spec.configs.entry(DURABILITY.to_owned()).or_insert(Some(RELAXED.to_owned()));
+                    }
+                    let draft = Draft::new(topic, configs, &spec, prune)?;
+                    self.add_partitions(&draft.change, true)?;
+                    drafts.push(draft);
                 }
-                self.plan_change(topic, configs, &spec, prune)
+                Err(error) if error.kind == ErrorKind::NotFound => {
+                    changes.insert(spec.name.clone(), self.create_topic(spec, true)?);
+                }
+                Err(error) => return Err(error.clone()),
             }
-            Err(error) if error.kind == ErrorKind::NotFound => self.create_topic(spec, true),
-            Err(error) => Err(error.clone()),
+            Ok(())
         };
-        specs.iter().map(|spec| plan(spec).map_err(|error| error.about(&spec.name))).collect()
+        specs.iter().try_for_each(|spec| plan(spec).map_err(|error| error.about(&spec.name)))?;
+        let altered = drafts.iter().filter(|it| !it.change.configs.is_empty());
+        let altered = Vec::from_iter(altered.map(|it| (it.topic.name.as_str(), it.change.config_changes())));
+        self.validate_topic_configs(&Vec::from_iter(altered.iter().map(|(name, configs)| (*name, configs))))?;
+        changes.extend(self.assess_changes(drafts).into_iter().map(|change| (change.name.clone(), change)));
+        Ok(specs.iter().filter_map(|spec| changes.remove(&spec.name)).collect())
     }
 
     /// Plans the change that brings an existing topic to `spec`.
@@ -336,92 +367,16 @@ impl AdminClient {
             Err(error) if error.kind == ErrorKind::Denied && spec.configs.is_empty() => Configs::new(),
             configs => configs?,
         };
-        let mut change = self.plan_change(&topic, &configs, spec, false)?;
+        let mut change = self.assess_changes(vec![Draft::new(&topic, &configs, spec, false)?]).remove(0);
         let relaxed = Some(RELAXED.to_owned());
         if spec.configs.get(DURABILITY) == Some(&relaxed)
             && !change.configs.iter().any(ConfigChange::sets_relaxed)
             && self.durability(&spec.name)?.is_some_and(|it| it.is_partly_relaxed())
         {
             change.configs.push(ConfigChange { name: DURABILITY.to_owned(), old: relaxed.clone(), new: relaxed });
-            self.send_change(&change, true).map_err(|failed| failed.error)?;
         }
-        Ok(change)
-    }
-
-    fn plan_change(
-        &self,
-        topic: &TopicInfo,
-        configs: &Configs,
-        spec: &TopicSpec,
-        prune: bool,
-    ) -> AdminResult<TopicChange> {
-        let (name, old_partitions) = (&topic.name, topic.partitions.len() as i32);
-        let (partitions, replicas) = (spec.partitions.unwrap_or(old_partitions), replication_factor(topic) as i16);
-        if partitions < old_partitions {
-            return Err(AdminError::invalid(format!(
-                "The topic has {old_partitions} partitions, and partitions cannot be removed. Create a new topic instead"
-            )));
-        }
-        if let Some(wanted) = spec.replicas.filter(|wanted| *wanted != replicas) {
-            let remedy = format!("Run `corelog topic alter {name} --replicas {wanted}`, which moves data");
-            return Err(AdminError::new(
-                ErrorKind::Conflict,
-                format!("The replication factor is {replicas}. {remedy}"),
-            ));
-        }
-        let mut wanted = spec.configs.clone();
-        // The throttles belong to a reassignment, not to the topic's definition.
-        for name in configs.keys().filter(|name| prune && !name.ends_with(".replication.throttled.replicas")) {
-            wanted.entry(name.clone()).or_default();
-        }
-        let mut changes = Vec::new();
-        for (name, new) in wanted {
-            let entry = configs.get(&name);
-            let suggestion = || did_you_mean(&name, configs.keys().map(String::as_str));
-            // A broker may accept configs that it does not list, so an unlisted name is left to the broker's validation
-            // unless it looks misspelled or would be removed.
-            if entry.is_none() && (new.is_none() || !suggestion().is_empty()) {
-                return Err(AdminError::invalid(format!("Unknown topic config {name}.{}", suggestion())));
-            }
-            if entry.filter(|it| it.source == ConfigSource::Topic).and_then(|it| it.value.as_ref()) != new.as_ref() {
-                changes.push(ConfigChange { old: entry.and_then(|it| it.value.clone()), name, new });
-            }
-        }
-        let may_delete_records = self.may_delete_records(name, configs, &changes);
-        let max_records = || self.max_records(std::slice::from_ref(topic)).remove(0);
-        let max_deleted_records = if may_delete_records { max_records() } else { Some(0) };
-        let moves_compacted_keys =
-            partitions > old_partitions && deletions::is_compacted(configs) == Some(true) && max_records() != Some(0);
-        let change = TopicChange {
-            name: name.clone(),
-            old_partitions: Some(old_partitions),
-            partitions,
-            replicas,
-            configs: changes,
-            may_delete_records,
-            max_deleted_records,
-            moves_compacted_keys,
-        };
         self.send_change(&change, true).map_err(|failed| failed.error)?;
         Ok(change)
-    }
-
-    /// Returns true if `changes` can delete records of a topic with `configs`, on any broker.
-    fn may_delete_records(&self, topic: &str, configs: &Configs, changes: &[ConfigChange]) -> bool {
-        let may_delete = |configs: &Configs| {
-            changes.iter().filter(|it| deletions::applies_to(&it.name, configs)).any(|it| {
-                let old = configs.get(&it.name).and_then(|entry| entry.value.as_deref());
-                deletions::may_delete_records(&it.name, old, it.new.as_deref())
-            })
-        };
-        // Another broker may have another default, which the new value replaces too.
-        let replaces_default = |it: &ConfigChange| {
-            configs.get(&it.name).is_some_and(|entry| entry.source != ConfigSource::Topic)
-                && deletions::may_delete_records(&it.name, None, it.new.as_deref())
-        };
-        may_delete(configs)
-            || changes.iter().any(replaces_default)
-                && self.topic_configs_on_all(topic).ok().is_none_or(|all| all.iter().any(may_delete))
     }
 
     /// Makes a planned change. If it fails halfway, a new plan contains the rest.
@@ -431,38 +386,44 @@ impl AdminClient {
 
     fn send_change(&self, change: &TopicChange, validate_only: bool) -> Result<(), FailedChange> {
         let TopicChange { name, partitions, replicas, .. } = change;
-        let configs: ConfigChanges = change.configs.iter().map(|it| (it.name.clone(), it.new.clone())).collect();
-        let Some(old_partitions) = change.old_partitions else {
+        let configs = change.config_changes();
+        if change.old_partitions.is_none() {
             let (partitions, replicas) = (Some(*partitions), Some(*replicas));
             self.create_topic(&TopicSpec { name: name.clone(), partitions, replicas, configs }, validate_only)?;
             return Ok(());
-        };
+        }
         if !configs.is_empty() {
             self.alter_configs(ConfigResource::Topic(name), &configs, validate_only)?;
         }
-        if *partitions > old_partitions {
-            let topics =
-                vec![CreatePartitionsTopic { name: name.as_str().into(), count: *partitions, assignments: None }];
-            let request = CreatePartitionsRequest { topics, timeout_ms: self.timeout_ms(), validate_only };
-            self.change(Target::Any, &request, 0..=3, |response| {
-                let result = response.results.first().ok_or_else(omitted)?;
-                check_resource(ApiKey::CreatePartitions, name, result.error_code, result.error_message.as_deref())
-            })
-            .map_err(|error| {
-                let is_partial = !validate_only && !configs.is_empty();
-                let note = "The configs were changed, but the partitions were not added";
-                FailedChange { error: if is_partial { error.and(note) } else { error }, is_partial }
-            })?;
-            if !validate_only {
-                self.await_topic(name, |topic| topic.is_none_or(|it| it.partitions.len() >= *partitions as usize));
-            }
-        }
+        self.add_partitions(change, validate_only).map_err(|error| {
+            let is_partial = !validate_only && !configs.is_empty();
+            let note = "The configs were changed, but the partitions were not added";
+            FailedChange { error: if is_partial { error.and(note) } else { error }, is_partial }
+        })?;
         if !validate_only && !configs.is_empty() {
             self.await_visible(|| {
                 let current = self.configs(ConfigResource::Topic(name))?;
                 let own = |name| current.get(name).filter(|it| it.source == ConfigSource::Topic)?.value.as_ref();
                 Ok(configs.iter().all(|(name, value)| own(name) == value.as_ref()))
             });
+        }
+        Ok(())
+    }
+
+    /// Adds the partitions that `change` gives an existing topic, if any.
+    fn add_partitions(&self, change: &TopicChange, validate_only: bool) -> AdminResult<()> {
+        let TopicChange { name, partitions, old_partitions, .. } = change;
+        if *old_partitions == Some(*partitions) {
+            return Ok(());
+        }
+        let topics = vec![CreatePartitionsTopic { name: name.as_str().into(), count: *partitions, assignments: None }];
+        let request = CreatePartitionsRequest { topics, timeout_ms: self.timeout_ms(), validate_only };
+        self.change(Target::Any, &request, 0..=3, |response| {
+            let result = response.results.first().ok_or_else(omitted)?;
+            check_resource(ApiKey::CreatePartitions, name, result.error_code, result.error_message.as_deref())
+        })?;
+        if !validate_only {
+            self.await_topic(name, |topic| topic.is_none_or(|it| it.partitions.len() >= *partitions as usize));
         }
         Ok(())
     }

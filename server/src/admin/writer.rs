@@ -6,18 +6,17 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard};
 
+use records::{Batch, BatchEncoder, Record};
 use wire::protocol::messages::init_producer_id::InitProducerIdRequest;
 use wire::protocol::messages::produce::{PartitionProduceData, ProduceRequest, TopicProduceData};
 use wire::protocol::{ApiKey, ErrorCode, Records, Uuid};
-use wire::record::batch::HEADER_SIZE;
-use wire::record::{BatchBuilder, Codec};
+use wire::record::Codec;
 
 use super::client::{AdminClient, Target};
 use super::clock::{Backoff, wall_clock_ms};
 use super::connection::random_bytes;
 use super::error::{AdminError, AdminResult, ErrorKind, check_error, check_resource};
 use super::metadata::{TopicInfo, TopicPartition};
-use super::records::{Record, bytes_of};
 use super::routing::Results;
 
 /// The size limit of a batch before compression, unless the topic's limit is lower or one record is larger.
@@ -72,11 +71,6 @@ pub(crate) struct RecordWriter<'a> {
     sticky_partition: usize,
     acknowledged: u64,
     last_offsets: BTreeMap<i32, i64>,
-}
-
-struct Batch {
-    bytes: Vec<u8>,
-    records: u64,
 }
 
 /// The unacknowledged batches of each partition, oldest first. No queue is empty.
@@ -148,7 +142,7 @@ impl<'a> RecordWriter<'a> {
             }
             match failure {
                 None => backoff = Backoff::new(self.admin.timeout()),
-                Some(error) if error.may_pass() && backoff.wait() => self.admin.check_still_exists(&self.topic)?,
+                Some(error) if error.may_pass() && backoff.wait() => _ = self.admin.current_topics(&[&self.topic])?,
                 Some(error) => return Err(error),
             }
         }
@@ -186,45 +180,21 @@ impl<'a> RecordWriter<'a> {
         })
     }
 
-    fn batch(&mut self, records: &[Record], (id, epoch): (i64, i16)) -> AdminResult<Queues> {
-        let (count, now_ms) = (self.topic.partitions.len(), wall_clock_ms());
-        self.sticky_partition = (self.sticky_partition + 1) % count;
-        let mut by_partition = BTreeMap::<i32, Vec<&Record>>::new();
-        for record in records {
-            let partition = match (record.partition, bytes_of(&record.key)) {
-                (Some(partition), _) => self.topic.partition(partition)?.partition,
-                (None, Some(key)) => ((murmur2(key) & 0x7fff_ffff) as usize % count) as i32,
-                (None, None) => self.sticky_partition as i32,
-            };
-            by_partition.entry(partition).or_default().push(record);
-        }
-        let mut queues = Queues::new();
-        for (partition, records) in by_partition {
-            let (mut records, sequence) =
-                (records.into_iter().peekable(), self.next_sequences.entry(partition).or_default());
-            let queue = queues.entry(TopicPartition::new(&self.topic.name, partition)).or_default();
-            while records.peek().is_some() {
-                let (mut builder, mut count) =
-                    (BatchBuilder::new().codec(self.codec).producer(id, epoch, *sequence), 0);
-                // The spare header's size covers the framing that a codec adds to incompressible records.
-                while let Some(record) = records.next_if(|it| {
-                    count == 0 || builder.size() + it.memory_bytes() + HEADER_SIZE <= self.max_batch_bytes
-                }) {
-                    let headers: Vec<_> =
-                        record.headers.iter().map(|it| (&it.key.0[..], bytes_of(&it.value))).collect();
-                    builder.append(
-                        record.timestamp.unwrap_or(now_ms),
-                        bytes_of(&record.key),
-                        bytes_of(&record.value),
-                        &headers,
-                    );
-                    count += 1;
-                }
-                *sequence = sequence.wrapping_add(count) & i32::MAX;
-                queue.push_back(Batch { bytes: builder.finish(), records: count as u64 });
-            }
-        }
-        Ok(queues)
+    fn batch(&mut self, records: &[Record], producer: (i64, i16)) -> AdminResult<Queues> {
+        let partition_count = self.topic.partitions.len();
+        self.sticky_partition = (self.sticky_partition + 1) % partition_count;
+        let encoder = BatchEncoder {
+            codec: self.codec,
+            max_batch_bytes: self.max_batch_bytes,
+            producer,
+            partition_count,
+            sticky_partition: self.sticky_partition as i32,
+            now_ms: wall_clock_ms(),
+        };
+        let queues = encoder.encode(records, &mut self.next_sequences).into_iter().map(|(index, batches)| {
+            Ok((TopicPartition::new(&self.topic.name, self.topic.partition(index)?.partition), batches))
+        });
+        queues.collect()
     }
 
     /// Sends the oldest batch of each partition in `keys`. Returns their base offsets, or -1 where unknown.
@@ -255,31 +225,5 @@ impl<'a> RecordWriter<'a> {
             });
             Ok(results.collect())
         })
-    }
-}
-
-/// The 32-bit MurmurHash2 with the seed of Kafka's default partitioner.
-fn murmur2(key: &[u8]) -> u32 {
-    const SEED: u32 = 0x9747_b28c;
-    const MULTIPLIER: u32 = 0x5bd1_e995;
-    let (words, tail) = key.as_chunks::<4>();
-    let mut hash = words.iter().fold(SEED ^ key.len() as u32, |hash, word| {
-        let word = u32::from_le_bytes(*word).wrapping_mul(MULTIPLIER);
-        hash.wrapping_mul(MULTIPLIER) ^ (word ^ word >> 24).wrapping_mul(MULTIPLIER)
-    });
-    if !tail.is_empty() {
-        hash = (hash ^ tail.iter().rev().fold(0, |word, byte| word << 8 | u32::from(*byte))).wrapping_mul(MULTIPLIER);
-    }
-    hash = (hash ^ hash >> 13).wrapping_mul(MULTIPLIER);
-    hash ^ hash >> 15
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn keys_hash_as_in_kafka() {
-        let hashes =
-            ["21", "abc", "foobar", "a-little-bit-long-string"].map(|key| super::murmur2(key.as_bytes()) as i32);
-        assert_eq!(hashes, [-973_932_308, 479_470_107, -790_332_482, -985_981_536]);
     }
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::Args;
 use credentials::target::Target;
+use records::{Record, RecordFilter};
 
 use super::args::ClientArgs;
 use super::outcome::with_period;
@@ -15,7 +16,6 @@ use super::output::note;
 use crate::admin::AdminClient;
 use crate::admin::clock::now;
 use crate::admin::decoding::{RecordDecoder, Reserve};
-use crate::admin::records::{Record, RecordFilter};
 use crate::registry::client::{RegistryClient, RegistryFlags};
 use crate::registry::decoder::{
     Decoder, LookupError, Part, SchemaCache, SchemaSource, fetch_latest_id, fetch_schema, fetch_version,
@@ -174,6 +174,10 @@ pub(super) struct Encoder {
 pub(super) struct UnusedSubjects(RefCell<Vec<(Part, String)>>);
 
 impl UnusedSubjects {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.borrow().is_empty()
+    }
+
     /// Warns if the topic's consumers expect a schema that `record` does not name.
     pub(super) fn warn_about(&self, record: &Record) {
         for (part, subject) in self.0.borrow_mut().extract_if(.., |(part, _)| part.is_plain_in(record)) {

@@ -81,6 +81,13 @@ impl Interrupt {
         unsafe { libc::poll(&raw mut input, 1, POLL_INTERVAL.as_millis() as libc::c_int) > 0 }
     }
 
+    /// Lets a pipe on standard input hold 1 MiB, so that its writer continues while the command waits for the cluster.
+    /// With the default of 64 KiB, the requests cost more than their records. Other input stays as it is.
+    pub(super) fn widen_input(self) {
+        // SAFETY: the call takes plain integers.
+        unsafe { libc::fcntl(libc::STDIN_FILENO, libc::F_SETPIPE_SZ, 1 << 20) };
+    }
+
     /// Waits briefly, and returns true if standard output takes `PIPE_BUF` bytes without blocking.
     ///
     /// # Errors

@@ -32,7 +32,6 @@ mod records;
 pub mod remote;
 mod schema;
 mod status;
-mod template;
 pub mod top;
 mod topic;
 mod topic_selection;

@@ -7,10 +7,11 @@
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
 use std::sync::OnceLock;
-use std::time::{Duration, UNIX_EPOCH};
 
 use comfy_table::{Table, presets};
 use indicatif::{ProgressBar, ProgressStyle};
+pub(super) use records::printable::{escape, timestamp};
+use records::printable::{escape_json, escape_lines};
 use serde::Serialize;
 pub(super) use units::{count, duration, number, size};
 
@@ -49,8 +50,7 @@ pub(super) fn print_json(value: &impl Serialize) {
 
 /// Returns `value` as one line of JSON, in which all control characters are escaped.
 pub(super) fn json(value: &impl Serialize) -> String {
-    let text = serde_json::to_string(value).expect("the value is serializable as JSON");
-    replace_unprintable(&text, |c| Some(format!("\\u{:04x}", u32::from(c))))
+    escape_json(&serde_json::to_string(value).expect("the value is serializable as JSON"))
 }
 
 /// Prints progress or a warning on stderr.
@@ -61,27 +61,6 @@ pub(super) fn note(text: &str) {
 /// Prints a question on stderr, and leaves the cursor after it.
 pub(super) fn prompt(question: &str) {
     write!(io::stderr(), "{} ", escape_lines(question)).ok();
-}
-
-/// Escapes all control characters, including line breaks, and the characters that change the direction of text.
-pub(super) fn escape(text: &str) -> String {
-    replace_unprintable(text, |c| Some(c.escape_default().to_string()))
-}
-
-fn escape_lines(text: &str) -> String {
-    replace_unprintable(text, |c| (c != '\n').then(|| c.escape_default().to_string()))
-}
-
-fn replace_unprintable(text: &str, replacement: impl Fn(char) -> Option<String>) -> String {
-    let is_unprintable = |c: &char| c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-    let mut printable = String::with_capacity(text.len());
-    for c in text.chars() {
-        match Some(c).filter(is_unprintable).and_then(&replacement) {
-            Some(escaped) => printable.push_str(&escaped),
-            None => printable.push(c),
-        }
-    }
-    printable
 }
 
 /// Returns a table without borders, with two spaces between its columns. The cells are escaped.
@@ -126,15 +105,6 @@ pub(super) fn list(items: impl IntoIterator<Item = impl Display>) -> String {
     if items.is_empty() { "-".to_owned() } else { items.join(",") }
 }
 
-/// Returns milliseconds since the Unix epoch in RFC 3339 form, or as a number if they are outside its range.
-pub(super) fn timestamp(ms: i64) -> String {
-    const YEAR_10000_MS: i64 = 253_402_300_800_000;
-    match ms {
-        0..YEAR_10000_MS => humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(ms as u64)).to_string(),
-        _ => ms.to_string(),
-    }
-}
-
 /// Returns a progress bar on stderr, which is drawn only in a terminal. `amounts` is the template of the text after the
 /// bar.
 pub(super) fn progress(message: &'static str, length: u64, amounts: &str) -> ProgressBar {
@@ -157,6 +127,8 @@ pub(super) fn listing(heading: &str, lines: &[String]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]

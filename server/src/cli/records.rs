@@ -1,35 +1,33 @@
 //! `corelog topic produce` and `corelog topic consume`.
 
-use std::io::{self, BufRead, BufReader, IsTerminal, Read, Write};
+use std::io::{self, IsTerminal, Write};
 use std::time::Duration;
 
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
+use records::{
+    Data, FieldCondition, Header, HeaderCondition, LineFormat, LineOptions, LinePrinter, LineReader, Record,
+    RecordFilter, SearchScope, Template,
+};
 use regex_automata::meta::Regex;
 use regex_automata::util::syntax;
 use serde_json::json;
 use wire::protocol::ErrorCode;
 use wire::record::Codec;
 
-use super::args::ClientArgs;
+use super::args::{ClientArgs, ConfirmArgs};
 use super::framed::{DecodeArgs, EncodeArgs};
 use super::interrupt::Interrupt;
 use super::outcome::{Failure, Outcome, SUCCESS, health, with_period};
 use super::output::{self, count, note};
-use super::template::{Part, Template};
 use super::topic_selection::TopicSelection;
 use crate::admin::clock::now;
 use crate::admin::member::GroupReader;
 use crate::admin::offsets::Position;
 use crate::admin::reader::{Polled, ReadOptions, RecordReader};
-use crate::admin::records::{Data, FieldCondition, Header, HeaderCondition, Record, RecordFilter, SearchScope};
 use crate::admin::values;
 use crate::admin::writer::RecordWriter;
 
-/// The most input that one write holds, apart from a longer line.
-const INPUT_BYTES: usize = 4 << 20;
-/// The longest input line. It keeps input without line breaks from exhausting the memory.
-const MAX_LINE_BYTES: u64 = 256 << 20;
 /// The memory for the records of one poll.
 const POLL_BYTES: usize = 32 << 20;
 /// The same with `--decode`, which takes much longer for each record.
@@ -58,6 +56,10 @@ pub struct ProduceArgs {
     /// Format of the input: text, or json as consume prints it
     #[arg(long, value_name = "FORMAT", default_value = "text", hide_possible_values = true)]
     format: Format,
+    /// Keep every byte of text input. Otherwise a leading byte order mark and a carriage return before a line break
+    /// are dropped
+    #[arg(long)]
+    raw: bool,
     /// Key of the records that have none. It determines the partition, as with Kafka's Java producer
     #[arg(long, short, value_name = "KEY")]
     key: Option<String>,
@@ -105,6 +107,9 @@ pub struct ConsumeArgs {
     #[arg(long, short, value_name = "GROUP", conflicts_with_all = ["until", "partitions"])]
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     group: Option<String>,
+    /// With --group, do not ask before committing records that a filter or --from keeps from being printed
+    #[arg(long, short, requires = "group")]
+    yes: bool,
     /// Stop before this position, which has the same forms
     #[arg(long, value_name = "POSITION", default_value = "latest", allow_hyphen_values = true)]
     #[arg(value_parser = values::position)]
@@ -170,8 +175,7 @@ pub(super) fn produce(client: &ClientArgs, args: &ProduceArgs) -> Outcome {
     }
     let encoder = args.schemas.encoder(client, &admin)?;
     let unused = args.schemas.unused_subjects(client, &admin, &args.topic);
-    let parse = |line: &[u8], writer: &RecordWriter<'_>| {
-        let record = args.parse(line, writer)?;
+    let prepare = |record| {
         unused.warn_about(&record);
         match &encoder {
             Some(encoder) => encoder.encode(record),
@@ -185,17 +189,17 @@ pub(super) fn produce(client: &ClientArgs, args: &ProduceArgs) -> Outcome {
         note("Type one record per line, and Ctrl-D to finish.");
     }
     let interrupt = Interrupt::catch();
-    let mut input = BufReader::with_capacity(INPUT_BYTES, interrupt);
-    let mut lines = 0_u64;
+    interrupt.widen_input();
+    let mut input = LineReader::new(Box::new(interrupt), args.line_options(writer.topic().partitions.len()));
+    let mut total = 0;
     loop {
-        let mut records = Vec::new();
-        let has_more = read_records(&mut input, &mut records, |line| parse(line, &writer));
-        lines += records.len() as u64;
+        let has_more = input.read(if encoder.is_none() && unused.is_empty() { None } else { Some(&prepare) });
+        total += input.records().len();
         if !args.dry_run {
-            writer.write(&records).map_err(|error| {
-                let unknown = match records.len() as u64 {
-                    1 => format!("line {lines} may not be written"),
-                    several => format!("lines {} to {lines} may be written in part", lines - several + 1),
+            writer.write(input.records()).map_err(|error| {
+                let unknown = match input.record_lines().into_inner() {
+                    (first, last) if first == last => format!("line {last} may not be written"),
+                    (first, last) => format!("lines {first} to {last} may be written in part"),
                 };
                 let note = format!("The cluster acknowledged {}; {unknown}", count(writer.acknowledged(), "record"));
                 let is_storage_error = error.code == Some(ErrorCode::KafkaStorageError);
@@ -212,68 +216,38 @@ pub(super) fn produce(client: &ClientArgs, args: &ProduceArgs) -> Outcome {
             }
             Err(reason) => {
                 let written = count(writer.acknowledged(), "record");
-                let message = format!("Line {} is invalid: {reason}. Wrote {written} before it", lines + 1);
+                let message = format!("Line {} is invalid: {reason}. Wrote {written} before it", input.line_number());
                 return Err(Failure::unfinished(writer.acknowledged() > 0, message));
             }
         }
     }
-    let (records, topic) = (count(lines, "record"), &args.topic);
-    client.print(&json!({ "topic": topic, "records": lines, "dry_run": args.dry_run }), |_| match args.dry_run {
+    let (records, topic) = (count(total, "record"), &args.topic);
+    client.print(&json!({ "topic": topic, "records": total, "dry_run": args.dry_run }), |_| match args.dry_run {
         true => format!("The input has {records}.\n{}", output::DRY_RUN),
         false => format!("Wrote {records} to {topic}."),
     });
     SUCCESS
 }
 
-/// Reads one line, and all further lines that are available without waiting. Returns false at the end of the input.
-/// After an error, `records` has the lines before it.
-fn read_records(
-    input: &mut BufReader<impl Read>,
-    records: &mut Vec<Record>,
-    parse: impl Fn(&[u8]) -> Result<Record, String>,
-) -> Result<bool, String> {
-    let (mut line, mut bytes) = (Vec::new(), 0);
-    while records.is_empty() || bytes < INPUT_BYTES && input.buffer().contains(&b'\n') {
-        line.clear();
-        match input.by_ref().take(MAX_LINE_BYTES).read_until(b'\n', &mut line).map_err(|error| error.to_string())? {
-            0 => return Ok(false),
-            length if length as u64 == MAX_LINE_BYTES => return Err("it is longer than 256 MiB".to_owned()),
-            _ => {}
-        }
-        let record = parse(line.strip_suffix(b"\n").unwrap_or(&line))?;
-        bytes += record.memory_bytes();
-        records.push(record);
-    }
-    Ok(true)
-}
-
 impl ProduceArgs {
-    fn parse(&self, line: &[u8], writer: &RecordWriter<'_>) -> Result<Record, String> {
-        let mut record = match (self.format, &self.key_separator) {
-            (Format::Json, _) => {
-                serde_json::from_slice(line).map_err(|error| error.to_string().replace(" line 1 ", " "))?
-            }
-            (Format::Text, None) => Record { value: Some(line.into()), ..Record::default() },
-            (Format::Text, Some(separator)) => {
-                let at = line.windows(separator.len()).position(|window| window == separator.as_bytes());
-                let at = at.ok_or_else(|| format!("it does not contain the key separator \"{separator}\""))?;
-                Record {
-                    key: Some(line[..at].into()),
-                    value: Some(line[at + separator.len()..].into()),
-                    ..Record::default()
-                }
-            }
-        };
-        record.partition = self.partition.or(record.partition.filter(|_| !self.repartition));
-        if let Some(index) = record.partition {
-            writer.topic().partition(index).map_err(|error| format!("{error} Pass --repartition to choose by key"))?;
-        }
+    fn line_options(&self, partition_count: usize) -> LineOptions {
         let data = |text: &String| Data::from(text.as_bytes());
-        record.key = record.key.or_else(|| self.key.as_ref().map(data));
-        record
-            .headers
-            .extend(self.headers.iter().map(|(key, value)| Header { key: data(key), value: Some(data(value)) }));
-        Ok(record)
+        LineOptions {
+            format: match self.format {
+                Format::Text => LineFormat::Text { key_separator: self.key_separator.clone(), is_raw: self.raw },
+                Format::Json => LineFormat::Json,
+            },
+            key: self.key.as_ref().map(data),
+            headers: self
+                .headers
+                .iter()
+                .map(|(key, value)| Header { key: data(key), value: Some(data(value)) })
+                .collect(),
+            partition: self.partition,
+            repartitions: self.repartition,
+            topic: self.topic.clone(),
+            partition_count: partition_count as i32,
+        }
     }
 }
 
@@ -291,6 +265,8 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
     };
     let decoder = args.schemas.decoder(client, &admin, &filter, args.group.is_some())?;
     let poll_bytes = if decoder.is_some() { DECODING_POLL_BYTES } else { POLL_BYTES };
+    let has_filter = !filter.is_empty();
+    let has_decoder = decoder.is_some();
     let options = ReadOptions {
         partitions: args.partitions,
         from: args.from,
@@ -301,13 +277,15 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
     };
     let is_json = client.json || args.format == Format::Json;
     let topics = args.topics.resolve(&admin)?;
-    let first_topic = topics[0].name.clone();
     let mut printer = Printer {
-        topic: &first_topic,
-        names_topics: args.topics.is_list(),
-        template: (!is_json).then(|| args.template.unwrap_or_else(|| Template::plain(args.key_separator))),
-        is_terminal: io::stdout().is_terminal(),
-        prints_decoded: args.schemas.prints_decoded(),
+        lines: LinePrinter {
+            topic: topics[0].name.clone(),
+            names_topics: args.topics.is_list(),
+            template: (!is_json).then(|| args.template.unwrap_or_else(|| Template::plain(args.key_separator))),
+            is_terminal: io::stdout().is_terminal(),
+            prints_decoded: args.schemas.prints_decoded(),
+        },
+        has_decoder,
         expects_schemas: args.schemas.is_explicit(),
         left: args.max_records.unwrap_or(usize::MAX),
         is_complete: true,
@@ -315,12 +293,22 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
         out: Vec::new(),
     };
     if let Some(group) = &args.group {
-        let interrupt = Interrupt::catch();
         let mut member = GroupReader::new(&admin, group, topics, options)?;
+        let skipped = if args.from == Position::Earliest || args.yes { 0 } else { member.skipped_offsets()? };
+        if let Some(question) = skip_question(group, has_filter, skipped) {
+            ConfirmArgs { yes: args.yes, dry_run: false }.confirm(&question)?;
+        }
+        let interrupt = Interrupt::catch();
         while printer.left > 0 && !interrupt.is_requested() {
+            let mut polled = member.poll(poll_bytes)?;
             // After a closed pipe, it is unknown which records have arrived, so none of them is committed.
-            let Some(rest) = printer.print_all(member.poll(poll_bytes)?, Some(interrupt))? else { return SUCCESS };
-            member.commit(rest)?;
+            let Some(printed) = printer.print_all(&mut polled, Some(interrupt))? else { return SUCCESS };
+            if has_filter && printer.left == 0 {
+                member.finish(&polled.records[..printed])?;
+                break;
+            }
+            member.commit(polled.records.split_off(printed))?;
+            records::discard(polled.records);
             if member.take_was_fenced() {
                 note(&format!("corelog: group {group} removed this member, which joins again. Records may repeat."));
             }
@@ -329,9 +317,11 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
     }
     let mut reader = RecordReader::of_topics(&admin, topics, options)?;
     while printer.left > 0 && !reader.is_finished() {
-        if printer.print_all(reader.poll(poll_bytes)?, None)?.is_none() {
+        let mut polled = reader.poll(poll_bytes)?;
+        if printer.print_all(&mut polled, None)?.is_none() {
             return SUCCESS;
         }
+        records::discard(polled.records);
     }
     let withheld = if printer.left > 0 { reader.withheld() } else { &[] };
     for (partition, offsets) in withheld {
@@ -351,17 +341,23 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
     health(printer.is_complete && withheld.is_empty() && cut_short.is_empty())
 }
 
-struct Printer<'t> {
-    /// The topic of the records that name none.
-    topic: &'t str,
-    /// True if the JSON of a record has its topic.
-    names_topics: bool,
-    /// `None` prints JSON.
-    template: Option<Template>,
-    /// Fields are escaped for a terminal, and passed to a pipe or file byte for byte.
-    is_terminal: bool,
-    /// False if the decoded forms serve only the filter.
-    prints_decoded: bool,
+/// Returns the question before `group` commits records that are not printed: those that a filter rejects, and the
+/// `skipped` offsets before `--from`.
+fn skip_question(group: &str, has_filter: bool, skipped: i64) -> Option<String> {
+    let before = format!("up to {} before --from", count(skipped, "record"));
+    let unprinted = match (skipped > 0, has_filter) {
+        (false, false) => return None,
+        (true, false) => before,
+        (false, true) => "the records that the filter rejects".to_owned(),
+        (true, true) => format!("{before} and the records that the filter rejects"),
+    };
+    Some(format!("Let group {group} skip {unprinted}? They are committed without being printed."))
+}
+
+struct Printer {
+    lines: LinePrinter,
+    /// False if no record has a decoded form.
+    has_decoder: bool,
     /// False if data of the size of a number or a UUID needs no explanation when it begins like an unknown schema id.
     expects_schemas: bool,
     /// The number of records that may still be printed.
@@ -374,30 +370,26 @@ struct Printer<'t> {
     out: Vec<u8>,
 }
 
-impl Printer<'_> {
-    /// Prints a poll. Returns the records that were not printed, or `None` if the output has been closed.
+impl Printer {
+    /// Prints a poll. Returns the number of printed records, or `None` if the output has been closed.
     ///
     /// A `member` of a group stops after [`MEMBER_PRINT_TIME`], however slowly the output is read.
-    fn print_all(&mut self, polled: Polled, member: Option<Interrupt>) -> Result<Option<Vec<Record>>, Failure> {
-        let Polled { mut records, deleted, undecoded, .. } = polled;
+    fn print_all(&mut self, polled: &mut Polled, member: Option<Interrupt>) -> Result<Option<usize>, Failure> {
+        let Polled { records, deleted, undecoded, .. } = polled;
         undecoded.warning().iter().for_each(|warning| self.note_undecoded(warning));
-        for record in records.iter_mut().filter(|_| !self.prints_decoded) {
-            record.key_decoded = None;
-            record.value_decoded = None;
-        }
-        for record in records.iter_mut().filter(|_| self.names_topics) {
-            record.topic.get_or_insert_with(|| self.topic.to_owned());
-        }
         self.is_complete &= deleted.is_empty();
         for (partition, offsets) in deleted {
             let (first, last) = (offsets.start, offsets.end - 1);
             note(&format!("corelog: offsets {first} to {last} of {partition} were deleted before they could be read."));
         }
-        match self.write(&records[..self.left.min(records.len())], member) {
+        let wanted = self.left.min(records.len());
+        match self.write(&mut records[..wanted], member) {
             Ok(printed) => {
                 self.left -= printed;
-                records.drain(..printed).for_each(|record| self.note_reasons(&record));
-                Ok(Some(records))
+                if self.has_decoder {
+                    records[..printed].iter().for_each(|record| self.note_reasons(record));
+                }
+                Ok(Some(printed))
             }
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(None),
             Err(error) => Err(format!("Cannot write the records: {error}").into()),
@@ -410,9 +402,9 @@ impl Printer<'_> {
         for (name, data, decoded) in parts {
             let may_be_number = !self.expects_schemas && data.as_ref().is_some_and(|it| [8, 16].contains(&it.0.len()));
             let decoded = decoded.as_ref().filter(|it| it.format.is_some() || !may_be_number);
-            if let Some(reason) = decoded.and_then(|it| it.error.as_ref()).filter(|_| self.template.is_some()) {
+            if let Some(reason) = decoded.and_then(|it| it.error.as_ref()).filter(|_| self.lines.template.is_some()) {
                 let partition = record.partition.unwrap_or_default();
-                let topic = record.topic.as_deref().unwrap_or(self.topic);
+                let topic = record.topic.as_deref().unwrap_or(&self.lines.topic);
                 let place = format!("offset {} of {topic}-{partition}", record.offset.unwrap_or_default());
                 self.note_undecoded(&format!("the {name} at {place} cannot be decoded: {reason}"));
             }
@@ -429,7 +421,7 @@ impl Printer<'_> {
     }
 
     /// Returns the number of `records` that have been written.
-    fn write(&mut self, records: &[Record], member: Option<Interrupt>) -> io::Result<usize> {
+    fn write(&mut self, records: &mut [Record], member: Option<Interrupt>) -> io::Result<usize> {
         let deadline = now() + MEMBER_PRINT_TIME;
         let write_bytes = if member.is_some() { MEMBER_WRITE_BYTES } else { WRITE_BYTES };
         let mut stdout = io::stdout().lock();
@@ -437,10 +429,7 @@ impl Printer<'_> {
         loop {
             if member.map_or(Ok(true), Interrupt::accepts_output)? {
                 self.out.clear();
-                while printed < records.len() && self.out.len() < write_bytes {
-                    self.print(&records[printed])?;
-                    printed += 1;
-                }
+                printed += self.lines.print(&mut records[printed..], &mut self.out, write_bytes);
                 stdout.write_all(&self.out)?;
                 stdout.flush()?;
             }
@@ -448,80 +437,5 @@ impl Printer<'_> {
                 return Ok(printed);
             }
         }
-    }
-
-    fn print(&mut self, record: &Record) -> io::Result<()> {
-        let Some(Template(parts)) = &self.template else { return writeln!(self.out, "{}", output::json(record)) };
-        let topic = record.topic.as_deref().unwrap_or(self.topic);
-        for part in parts {
-            match part {
-                Part::Text(text) => self.out.write_all(text.as_bytes())?,
-                Part::Field(field) if !self.is_terminal => self.out.write_all(&field.of(topic, record))?,
-                Part::Field(field) => write_readable(&mut self.out, &field.of(topic, record))?,
-            }
-        }
-        self.out.write_all(b"\n")
-    }
-}
-
-/// Writes a field for a terminal. Binary data of the size of Kafka's integers appears in hex and as a number.
-fn write_readable(out: &mut Vec<u8>, bytes: &[u8]) -> io::Result<()> {
-    let is_text = || str::from_utf8(bytes).is_ok_and(|text| text.chars().all(|c| !c.is_control() || c.is_whitespace()));
-    match (bytes.try_into().map(i32::from_be_bytes), bytes.try_into().map(i64::from_be_bytes)) {
-        (Ok(number), _) if !is_text() => write!(out, "{number:#010x} ({number})"),
-        (_, Ok(number)) if !is_text() => write!(out, "{number:#018x} ({number})"),
-        _ => bytes
-            .utf8_chunks()
-            .try_for_each(|chunk| write!(out, "{}{}", output::escape(chunk.valid()), chunk.invalid().escape_ascii())),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn printed(template: &str, record: &Record) -> String {
-        let template = Some(template.parse().unwrap());
-        let mut printer = Printer {
-            topic: "t",
-            names_topics: false,
-            template,
-            is_terminal: true,
-            prints_decoded: true,
-            expects_schemas: false,
-            left: 1,
-            is_complete: true,
-            decoding_notes: 0,
-            out: Vec::new(),
-        };
-        printer.print(record).unwrap();
-        String::from_utf8(printer.out).unwrap()
-    }
-
-    #[test]
-    fn a_value_cannot_control_the_terminal() {
-        let record = Record { value: Some(Data(b"a\x1b[2J\xff".to_vec())), ..Record::default() };
-        assert_eq!(printed("{value}", &record), "a\\u{1b}[2J\\xff\n");
-    }
-
-    #[test]
-    fn integers_have_one_form_whether_or_not_they_are_utf8() {
-        let shown = |bytes: &[u8]| printed("{key}", &Record { key: Some(bytes.into()), ..Record::default() });
-        assert_eq!(shown(&255_i32.to_be_bytes()), "0x000000ff (255)\n");
-        assert_eq!(shown(&256_i32.to_be_bytes()), "0x00000100 (256)\n");
-        assert_eq!(shown(&(-2_i64).to_be_bytes()), "0xfffffffffffffffe (-2)\n");
-        assert_eq!(shown(b"text"), "text\n");
-    }
-
-    #[test]
-    fn a_template_has_fields_and_escapes() {
-        let record = serde_json::from_value(json!({
-            "partition": 2, "offset": 7, "timestamp": 1000, "key": "k", "value": r#"{"user": {"id": 42}}"#,
-            "headers": [{"key": "a.b", "value": "1"}, {"key": "c", "value": null}],
-        }));
-        let template =
-            r"{topic}-{partition}\t{offset} {time} {{{key}}} {value.user.id}|{value.absent}|{header.a.b} {headers}";
-        assert_eq!(printed(template, &record.unwrap()), "t-2\t7 1970-01-01T00:00:01.000Z {k} 42||1 a.b=1,c=\n");
-        assert!(["{valeu}", "{key", "{header}", "{offset.x}"].iter().all(|text| text.parse::<Template>().is_err()));
     }
 }

@@ -383,7 +383,7 @@ fn delete(client: &ClientArgs, mut names: Vec<String>, confirm: ConfirmArgs) -> 
     let admin = client.connect()?;
     names.sort();
     names.dedup();
-    let topics = names.iter().map(|name| admin.topic(name)).collect::<Result<Vec<_>, _>>()?;
+    let topics = admin.named_topics(&Vec::from_iter(names.iter().map(String::as_str)))?;
     if let Some(topic) = topics.iter().find(|topic| topic.is_internal) {
         let name = &topic.name;
         return Err(format!(

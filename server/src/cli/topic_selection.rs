@@ -34,7 +34,8 @@ impl TopicSelection {
     /// If a name or an expression selects no topic, so that a typing error does not go unnoticed.
     pub(super) fn resolve(&self, admin: &AdminClient) -> Result<Vec<TopicInfo>, Failure> {
         if !self.regex {
-            return BTreeSet::from_iter(&self.topics).into_iter().map(|name| Ok(admin.topic(name)?)).collect();
+            let names = BTreeSet::from_iter(self.topics.iter().map(String::as_str));
+            return Ok(admin.named_topics(&Vec::from_iter(names))?);
         }
         let patterns = self.topics.iter().map(|text| whole_name_pattern(text)).collect::<Result<Vec<_>, _>>()?;
         let mut topics = admin.topics()?;

@@ -9,13 +9,14 @@ use std::time::{Duration, Instant};
 
 pub(crate) use self::cache::SchemaCache;
 pub(crate) use self::external::{fetch_latest_id, fetch_schema, fetch_version};
+use records::{Decoded, Record};
+
 use self::framing::{Framed, guid_text};
 pub(crate) use self::framing::{Part, frame};
 use super::workers::{WorkerError, Workers};
 use super::{ResolvedSchema, SchemaKey};
 use crate::admin::clock::now;
 use crate::admin::decoding::{DecodingLimits, RecordDecoder, Reserve};
-use crate::admin::records::{Decoded, Record};
 use crate::admin::{AdminError, AdminResult, ErrorKind};
 
 /// A job takes the values of one schema from this many consecutive keys and values, up to this many bytes.

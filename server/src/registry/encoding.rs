@@ -1,11 +1,11 @@
 //! Converts the JSON of a new key or value to the form that a registry's deserializers read (schema registry G20).
 
+use records::Data;
 use schemas::Format;
 
 use super::ResolvedSchema;
 use super::decoder::frame;
 use super::workers::{WorkerError, Workers};
-use crate::admin::records::Data;
 
 /// The schema of new keys or values.
 pub(crate) struct Encoding {

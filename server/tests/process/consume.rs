@@ -1,5 +1,8 @@
 //! Tests the topic lists, groups, filters and templates of `corelog topic consume`, and Ctrl-C in `produce`.
 
+mod lines;
+mod unprinted;
+
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::Write;

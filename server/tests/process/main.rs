@@ -37,6 +37,7 @@ mod large_batches;
 mod large_machines;
 mod log;
 mod log_command;
+mod many_topics;
 mod metrics;
 mod mirror;
 mod network_cores;

@@ -10,6 +10,8 @@ use serde_json::{Value, json};
 use crate::broker::{Broker, Folder, await_some};
 use crate::cli::Cli;
 use crate::commands::{numbers, produce, single_node};
+use crate::http_api::client::Http;
+use crate::http_api::{column, http_address};
 use crate::security::{start, write_file};
 use crate::staging::{OPEN_BY_DEFAULT, WITH_ACLS};
 
@@ -43,6 +45,27 @@ impl Site {
 #[track_caller]
 fn assert_has(text: &str, parts: &[&str]) {
     assert!(parts.iter().all(|part| text.contains(part)), "expected {parts:?} in:\n{text}");
+}
+
+#[test]
+fn the_pages_of_a_mirror_have_each_topic_once() {
+    let old = Site::start("mirror-pages-old", "");
+    let new = Site::start("mirror-pages-new", "--http 127.0.0.1:0");
+    new.write_source("move", old.broker.address, "");
+    old.cli.ok("topic create a ab b ignored z -p 2");
+    new.cli.ok("topic create ignored");
+    new.cli.ok("mirror create move --topics .*");
+    let http = Http::new(http_address(&new.broker.log()));
+    let page = |query: &str| http.get(&format!("mirrors/move/topics?{query}")).expect(200).json();
+    await_some("the topics", || (page("limit=1")["total"] == 5).then_some(()));
+    for limit in [1, 2, 5] {
+        let topics = http.all_pages(&format!("mirrors/move/topics?limit={limit}"));
+        assert_eq!(column(&topics, "name"), json!(["a", "ab", "b", "ignored", "z"]));
+        assert_eq!(column(&topics, "partitions"), json!([2, 2, 2, 0, 2]));
+    }
+    assert_eq!(page("limit=1&search=b")["total"], 2);
+    let mirrors_of = |topic: &str| http.get(&format!("mirrors?topic={topic}")).expect(200).json()["total"].clone();
+    assert_eq!(["a", "b", "ignored", "absent"].map(mirrors_of), [1, 1, 0, 0]);
 }
 
 #[test]

@@ -216,7 +216,7 @@ fn a_filtering_member_commits_no_record_while_the_registry_is_unavailable() {
     let id = register_avro(&node.http, "t-value", USER);
     // The first value has eight bytes, so it could also be a number.
     node.http.produce("t", [json!({ "value": framed(id, b"\x04ab") }), json!({ "value": r#"{"name":"ab"}"# })]);
-    let consume = "topic consume t --group g --where name=ab --max-records 1";
+    let consume = "topic consume t --group g --where name=ab --max-records 1 --yes";
     let closing = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", closing.local_addr().unwrap());
     std::thread::spawn(move || closing.incoming().for_each(drop));

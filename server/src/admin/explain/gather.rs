@@ -11,6 +11,7 @@ use corelog_broker::stats::report::NodeStatsRequest;
 use engine::mirror::api::{MirrorStatus, State, TopicStatus};
 use engine_coordinator::CoordinatorKind;
 use engine_metadata::configs::topic_configs::READ_ONLY;
+use records::RecordFilter;
 use units::count;
 use wire::protocol::ErrorCode;
 use wire::protocol::messages::describe_topic_partitions::{
@@ -32,7 +33,6 @@ use crate::admin::metadata::{TopicInfo, TopicPartition};
 use crate::admin::offsets::Position;
 use crate::admin::quorum::Quorum;
 use crate::admin::reader::{ReadOptions, RecordReader};
-use crate::admin::records::RecordFilter;
 use crate::admin::routing::in_parallel;
 
 /// The time between two readings of the replicas' sizes, unless a group is observed for longer.
@@ -134,7 +134,8 @@ impl AdminClient {
     ) -> AdminResult<Option<(MirrorStatus, TopicStatus)>> {
         let is_copy = |it: &TopicStatus| it.name == topic && it.partitions.iter().any(|it| it.state != State::Writable);
         for mirror in mirrors.into_iter().filter(|it| !it.is_finished || it.partitions.sealing > 0) {
-            if let Some(found) = self.mirror_topics(&mirror.name)?.into_iter().find(is_copy) {
+            let (_, topics) = self.mirror_with_some_topics(&mirror.name, Some((topic, -1)), 1)?;
+            if let Some(found) = topics.into_iter().find(is_copy) {
                 return Ok(Some((mirror, found)));
             }
         }
@@ -529,7 +530,7 @@ impl<'c> Survey<'c> {
     fn read_logs(&mut self, brokers: impl Iterator<Item = i32>, topic: Option<&TopicInfo>) {
         let (reachable, mut hidden) = (self.reachable_brokers(), BTreeSet::new());
         let asked = brokers.filter(|id| reachable.contains(id));
-        let responses = in_parallel(asked, |id| self.client_for(*id).log_dirs_of(*id, topic));
+        let responses = in_parallel(asked, |id| self.client_for(*id).log_dirs_of(*id, topic.map(std::slice::from_ref)));
         for (id, dirs) in responses {
             let Some(dirs) = self.note(&format!("The directories of node {id}"), dirs) else { continue };
             let facts = dirs.iter().map(|dir| {

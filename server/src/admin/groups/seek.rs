@@ -227,12 +227,9 @@ impl AdminClient {
 
     fn select(&self, topics: &[TopicSelection]) -> AdminResult<BTreeSet<TopicPartition>> {
         let mut ids = BTreeSet::new();
-        for TopicSelection { topic, partitions } in topics {
-            let info = self.topic(topic)?;
-            ids.extend(info.topic_partitions().filter(|_| partitions.is_empty()));
-            for index in partitions {
-                ids.insert(TopicPartition::new(topic, info.partition(*index)?.partition));
-            }
+        let names = Vec::from_iter(topics.iter().map(|it| it.topic.as_str()));
+        for (info, selection) in self.named_topics(&names)?.iter().zip(topics) {
+            ids.extend(info.select(&selection.partitions)?);
         }
         Ok(ids)
     }

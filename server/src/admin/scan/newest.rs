@@ -10,6 +10,8 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
+use records::Record;
+
 use super::{
     MAX_PARTITIONS, POLL_BYTES, Pacer, PageLimits, ScanCursor, ScanPage, Selection, UNORDERED, offsets_in, position_of,
 };
@@ -19,7 +21,6 @@ use crate::admin::error::{AdminError, AdminResult, ErrorKind};
 use crate::admin::metadata::TopicPartition;
 use crate::admin::offsets::Position;
 use crate::admin::reader::{ReadOptions, RecordReader};
-use crate::admin::records::Record;
 
 /// The offsets in a page's first window. One fetch finishes it, however large the records are.
 const MIN_WINDOW: i64 = 1;

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use records::Record;
 use serde::{Deserialize, Serialize};
 
 use super::call::Call;
 use super::endpoint::NoQuery;
 use crate::admin::clock::now;
-use crate::admin::records::Record;
 use crate::admin::{AdminError, AdminResult, ErrorKind};
 use crate::http::problem::{ApiResult, Problem};
 use crate::registry::ResolvedSchema;

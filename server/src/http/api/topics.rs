@@ -116,7 +116,7 @@ pub(super) fn get(call: &Call, query: TopicDetails, (): ()) -> ApiResult<Topic> 
     let (remote, mut sizes, mut warnings) = (admin.remote_bytes(&topic.name), Vec::new(), Vec::new());
     online.retain(|_| !remote.as_ref().is_err_and(|error| error.kind == ErrorKind::Denied));
     let mut silent = BTreeSet::new();
-    for (id, dirs) in admin.log_dirs(online, Some(&topic)) {
+    for (id, dirs) in admin.log_dirs(online, Some(std::slice::from_ref(&topic))) {
         match dirs {
             Ok(dirs) => {
                 let total = nodes.entry(id).or_default().bytes.insert(0);
@@ -182,8 +182,9 @@ pub(super) fn partitions(call: &Call, query: PageQuery, (): ()) -> ApiResult<Pag
     let topic = call.admin().topic_with_moves(call.name("topic"))?;
     let mut page = query.select(topic.partitions, |it| it.partition)?;
     let topic = TopicInfo { partitions: std::mem::take(&mut page.items), ..topic };
-    let ((partitions, problems), remote) =
-        (call.admin().describe_partitions(&topic, &BTreeSet::new())?, call.admin().remote_bytes(&topic.name));
+    let (partitions, problems) =
+        call.admin().describe_partitions(std::slice::from_ref(&topic), &BTreeSet::new())?.remove(0);
+    let remote = call.admin().remote_bytes(&topic.name);
     let partitions = partitions.into_iter().map(|description| Partition {
         remote_bytes: remote.as_ref().ok().map(|sizes| sizes.get(&description.info.partition).copied().unwrap_or(0)),
         description,

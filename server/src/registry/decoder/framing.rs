@@ -2,7 +2,8 @@
 
 use std::borrow::Cow;
 
-use crate::admin::records::{Record, bytes_of};
+use records::{Record, bytes_of};
+
 use crate::registry::SchemaKey;
 
 /// The first byte before an id of four bytes.

@@ -3,25 +3,25 @@
 use std::borrow::Cow;
 use std::str::FromStr;
 
-use super::output;
-use crate::admin::json_path::JsonPath;
-use crate::admin::records::{Record, bytes_of};
+use crate::json_path::JsonPath;
+use crate::printable;
+use crate::record::{Record, bytes_of};
 
 const FIELDS: &str =
     "topic, partition, offset, timestamp, time, key, value, headers, header.NAME, key.PATH or value.PATH";
 
 /// Literal text and the fields of a record, in order.
 #[derive(Debug, Clone)]
-pub(super) struct Template(pub(super) Vec<Part>);
+pub struct Template(pub(crate) Vec<Part>);
 
 #[derive(Debug, Clone)]
-pub(super) enum Part {
+pub(crate) enum Part {
     Text(String),
     Field(Field),
 }
 
 #[derive(Debug, Clone)]
-pub(super) enum Field {
+pub(crate) enum Field {
     Topic,
     Partition,
     Offset,
@@ -59,7 +59,7 @@ impl FromStr for Field {
 
 impl Field {
     /// Returns the field's bytes, which are empty if the record does not have it.
-    pub(super) fn of<'r>(&self, topic: &'r str, record: &'r Record) -> Cow<'r, [u8]> {
+    pub(crate) fn of<'r>(&self, topic: &'r str, record: &'r Record) -> Cow<'r, [u8]> {
         let text = |text: Option<String>| Cow::Owned(text.unwrap_or_default().into_bytes());
         let data = |data: Option<&'r [u8]>, path: &Option<JsonPath>| {
             let bytes = data.unwrap_or_default();
@@ -70,7 +70,7 @@ impl Field {
             Field::Partition => text(record.partition.map(|it| it.to_string())),
             Field::Offset => text(record.offset.map(|it| it.to_string())),
             Field::Timestamp => text(record.timestamp.map(|it| it.to_string())),
-            Field::Time => text(record.timestamp.map(output::timestamp)),
+            Field::Time => text(record.timestamp.map(printable::timestamp)),
             Field::Key(path) => data(record.readable_key(), path),
             Field::Value(path) => data(record.readable_value(), path),
             Field::Header(name) => {
@@ -111,7 +111,7 @@ impl FromStr for Template {
 
 impl Template {
     /// Returns the template for the value, after the key if there is a `key_separator`.
-    pub(super) fn plain(key_separator: Option<String>) -> Template {
+    pub fn plain(key_separator: Option<String>) -> Template {
         let key = key_separator.map(|separator| [Part::Field(Field::Key(None)), Part::Text(separator)]);
         Template(key.into_iter().flatten().chain([Part::Field(Field::Value(None))]).collect())
     }

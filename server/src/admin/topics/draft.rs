@@ -1,0 +1,120 @@
+//! Compares existing topics with their wanted state, and finds what the changes would do to their records.
+
+use std::collections::BTreeSet;
+
+use super::{ConfigChange, TopicChange, TopicSpec, replication_factor};
+use crate::admin::configs::{ConfigSource, Configs};
+use crate::admin::metadata::TopicInfo;
+use crate::admin::{AdminClient, AdminError, AdminResult, ErrorKind, deletions, did_you_mean};
+
+/// A change of an existing topic, without its effect on the records.
+pub(super) struct Draft<'a> {
+    pub topic: &'a TopicInfo,
+    configs: &'a Configs,
+    pub change: TopicChange,
+}
+
+impl<'a> Draft<'a> {
+    /// With `prune`, the change removes the configs that `spec` does not list.
+    pub(super) fn new(
+        topic: &'a TopicInfo,
+        configs: &'a Configs,
+        spec: &TopicSpec,
+        prune: bool,
+    ) -> AdminResult<Draft<'a>> {
+        let (name, old_partitions) = (&topic.name, topic.partitions.len() as i32);
+        let (partitions, replicas) = (spec.partitions.unwrap_or(old_partitions), replication_factor(topic) as i16);
+        if partitions < old_partitions {
+            return Err(AdminError::invalid(format!(
+                "The topic has {old_partitions} partitions, and partitions cannot be removed. Create a new topic instead"
+            )));
+        }
+        if let Some(wanted) = spec.replicas.filter(|wanted| *wanted != replicas) {
+            let remedy = format!("Run `corelog topic alter {name} --replicas {wanted}`, which moves data");
+            return Err(AdminError::new(
+                ErrorKind::Conflict,
+                format!("The replication factor is {replicas}. {remedy}"),
+            ));
+        }
+        let mut wanted = spec.configs.clone();
+        // The throttles belong to a reassignment, not to the topic's definition.
+        for name in configs.keys().filter(|name| prune && !name.ends_with(".replication.throttled.replicas")) {
+            wanted.entry(name.clone()).or_default();
+        }
+        let mut changes = Vec::new();
+        for (name, new) in wanted {
+            let entry = configs.get(&name);
+            let suggestion = || did_you_mean(&name, configs.keys().map(String::as_str));
+            // A broker may accept configs that it does not list, so an unlisted name is left to the broker's validation
+            // unless it looks misspelled or would be removed.
+            if entry.is_none() && (new.is_none() || !suggestion().is_empty()) {
+                return Err(AdminError::invalid(format!("Unknown topic config {name}.{}", suggestion())));
+            }
+            if entry.filter(|it| it.source == ConfigSource::Topic).and_then(|it| it.value.as_ref()) != new.as_ref() {
+                changes.push(ConfigChange { old: entry.and_then(|it| it.value.clone()), name, new });
+            }
+        }
+        let change = TopicChange {
+            name: name.clone(),
+            old_partitions: Some(old_partitions),
+            partitions,
+            replicas,
+            configs: changes,
+            may_delete_records: false,
+            max_deleted_records: Some(0),
+            moves_compacted_keys: false,
+        };
+        Ok(Draft { topic, configs, change })
+    }
+
+    /// Returns true if the change can delete records on a broker that has `configs` for the topic.
+    fn may_delete_with(&self, configs: &Configs) -> bool {
+        self.change.configs.iter().filter(|it| deletions::applies_to(&it.name, configs)).any(|it| {
+            let old = configs.get(&it.name).and_then(|entry| entry.value.as_deref());
+            deletions::may_delete_records(&it.name, old, it.new.as_deref())
+        })
+    }
+
+    /// Returns true if the change can delete records only on a broker that has another default.
+    fn depends_on_broker(&self) -> bool {
+        let replaces_default = |it: &ConfigChange| {
+            self.configs.get(&it.name).is_some_and(|entry| entry.source != ConfigSource::Topic)
+                && deletions::may_delete_records(&it.name, None, it.new.as_deref())
+        };
+        !self.may_delete_with(self.configs) && self.change.configs.iter().any(replaces_default)
+    }
+
+    fn grows_compacted_topic(&self) -> bool {
+        Some(self.change.partitions) > self.change.old_partitions && deletions::is_compacted(self.configs) == Some(true)
+    }
+}
+
+impl AdminClient {
+    /// Returns the changes of `drafts` with their effects on the records, in order.
+    pub(super) fn assess_changes(&self, mut drafts: Vec<Draft<'_>>) -> Vec<TopicChange> {
+        let doubtful = Vec::from_iter(drafts.iter().filter(|it| it.depends_on_broker()));
+        let names = Vec::from_iter(doubtful.iter().map(|it| it.topic.name.as_str()));
+        let keys = doubtful.iter().flat_map(|it| &it.change.configs).map(|it| it.name.as_str());
+        let keys = Vec::from_iter(BTreeSet::from_iter(keys.chain([deletions::CLEANUP_POLICY])));
+        let views = if names.is_empty() { Ok(Vec::new()) } else { self.topic_configs_on_all(&names, &keys) };
+        for draft in &mut drafts {
+            let may_delete_elsewhere = || {
+                let Ok(views) = &views else { return true };
+                let mut configs = views.iter().map(|view| view.get(&draft.topic.name)?.as_ref().ok());
+                configs.any(|configs| configs.is_none_or(|configs| draft.may_delete_with(configs)))
+            };
+            draft.change.may_delete_records =
+                draft.may_delete_with(draft.configs) || draft.depends_on_broker() && may_delete_elsewhere();
+        }
+        let affected = drafts.iter_mut().filter(|it| it.change.may_delete_records || it.grows_compacted_topic());
+        let affected = Vec::from_iter(affected);
+        let counts = self.max_records(&Vec::from_iter(affected.iter().map(|it| it.topic.clone())));
+        for (draft, max_records) in affected.into_iter().zip(counts) {
+            draft.change.moves_compacted_keys = draft.grows_compacted_topic() && max_records != Some(0);
+            if draft.change.may_delete_records {
+                draft.change.max_deleted_records = max_records;
+            }
+        }
+        drafts.into_iter().map(|draft| draft.change).collect()
+    }
+}

@@ -1,0 +1,107 @@
+//! Tests that commands and pages about many topics need no more requests, or no larger responses, than about few.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use serde_json::Value;
+
+use crate::broker::Folder;
+use crate::cli::Cli;
+use crate::commands::produce;
+use crate::http_api::client::Http;
+use crate::metrics::{scrape, start_with_metrics};
+
+/// More than the slack of [`assert_same_requests`], and few enough for the smallest broker.
+const MANY: usize = 40;
+
+/// Returns the growth of each sample of the counter `family` while `action` runs.
+fn counted(http: SocketAddr, family: &str, action: impl FnOnce()) -> BTreeMap<String, f64> {
+    let before = scrape(http);
+    action();
+    let mut samples = scrape(http).samples;
+    samples.retain(|name, _| name.starts_with(&format!("{family}{{")));
+    samples.iter_mut().for_each(|(name, value)| *value -= before.value(name));
+    samples
+}
+
+/// A member polls while it waits for its assignment, so a few requests may differ.
+#[track_caller]
+fn assert_same_requests(http: SocketAddr, description: &str, action: impl Fn(&str, usize)) {
+    let [few, many] = [("few", 2), ("many", MANY)]
+        .map(|(name, topics)| counted(http, "corelog_requests_total", || action(name, topics)));
+    assert!(many.values().sum::<f64>() > 0.0, "no request was counted");
+    for (api, requests) in many {
+        assert!(requests <= few[&api] + 10.0, "{description}: {api} rose from {} to {requests}", few[&api]);
+    }
+}
+
+fn names(prefix: &str, topics: usize) -> Vec<String> {
+    (0..topics).map(|number| format!("{prefix}{number:02}")).collect()
+}
+
+#[test]
+fn the_requests_of_a_command_do_not_grow_with_its_topics() {
+    let folder = Folder::new("many-topics-requests");
+    let (broker, http) = start_with_metrics(&folder, &["--set", "offsets.topic.num.partitions=1"]);
+    let cli = &Cli::new(broker.address);
+    for topics in [names("few", 2), names("many", MANY)] {
+        cli.ok(&format!("topic create {} --config cleanup.policy=compact,delete", topics.join(" ")));
+        produce(cli, &format!("{} --key k", topics[topics.len() - 1]), "last\n");
+    }
+    cli.ok("topic consume few01 --group first -n 1");
+    for flags in ["", "--from -1h", "--follow -n 1", "--group NAME -n 1", "--group NAME-time --from -1h -n 1"] {
+        assert_same_requests(http, flags, |name, _| {
+            assert_eq!(cli.ok(&format!("topic consume --regex {name}.* {}", flags.replace("NAME", name))), "last\n");
+        });
+    }
+    assert_same_requests(http, "describe", |name, topics| {
+        let described = cli.json(&format!("topic describe --regex {name}.*"));
+        let last = &described[topics - 1];
+        assert!(described[0]["max_records"] == 0 && last["max_records"] == 1, "{described}");
+        assert!(last["partitions"][0]["size_bytes"].as_u64() > Some(0) && last["durability"].is_object(), "{last}");
+        assert_eq!(last["configs"]["cleanup.policy"]["value"], "compact,delete");
+    });
+    for words in ["topic describe", "topic consume", "topic delete --dry-run"] {
+        assert_same_requests(http, words, |name, topics| {
+            _ = cli.ok(&format!("{words} {}", names(name, topics).join(" ")))
+        });
+    }
+    assert_same_requests(http, "apply", |name, topics| {
+        let table = |name: &String| format!("[[topic]]\nname = '{name}'\nconfig.retention.ms = '1h'\n");
+        let file = String::from_iter(names(name, topics).iter().map(table));
+        let plan = cli.run_with_input("apply -f - --dry-run --json", file.as_bytes()).expect_status(0).json();
+        let records = [0, topics - 1].map(|at| &plan["changes"][at]["max_deleted_records"]);
+        assert_eq!(records, [0, 1]);
+    });
+}
+
+#[test]
+fn a_page_of_offsets_is_measured_alone() {
+    let folder = Folder::new("many-topics-pages");
+    let (broker, address) = start_with_metrics(&folder, &["--set", "offsets.topic.num.partitions=1"]);
+    let cli = &Cli::new(broker.address);
+    let http = Http::new(address);
+    for (group, topics) in [("few", 2), ("many", MANY)] {
+        let topics = names(group, topics);
+        cli.ok(&format!("topic create {} --partitions 3", topics.join(" ")));
+        produce(cli, &format!("{} --partition 2", topics[1]), "a\nb\n");
+        cli.ok(&format!("group seek {group} --to earliest --yes --topic {}", topics.join(" --topic ")));
+    }
+    let first_page = |group: &str| http.get(&format!("groups/{group}/offsets?limit=4")).expect(200).json();
+    let [few, many] = ["few", "many"].map(|group| {
+        let bytes = counted(address, "corelog_response_bytes_total", || _ = first_page(group));
+        bytes.values().sum::<f64>()
+    });
+    assert!(few > 0.0 && many < 1.5 * few, "a page has cost {many} bytes, and {few} in a small group");
+    assert_eq!(first_page("many")["total"], 3 * MANY);
+
+    let positions = |items: &Value| {
+        let fields = |it: &Value| ["topic", "partition", "committed", "end", "lag"].map(|name| it[name].clone());
+        Vec::from_iter(items.as_array().expect("a list").iter().map(fields))
+    };
+    let whole = positions(&cli.json("group describe many")["partitions"]);
+    assert_eq!((whole.len(), &whole[5][4]), (3 * MANY, &2.into()));
+    for limit in [7, 60, 500] {
+        assert_eq!(positions(&http.all_pages(&format!("groups/many/offsets?limit={limit}"))), whole);
+    }
+}

@@ -14,6 +14,7 @@ use super::args::{ConfirmArgs, Family, read_input};
 use super::outcome::{Failure, Outcome, SUCCESS};
 use super::output::{DRY_RUN, list, note, prompt, table};
 use crate::admin::users::{MECHANISMS, User, mechanism_name};
+use crate::admin::values::names;
 
 /// The subcommands of `corelog user`.
 #[derive(Debug, Subcommand)]
@@ -65,7 +66,10 @@ pub(super) fn run(Family { command, client }: Family<UserCommand>) -> Outcome {
         }),
         UserCommand::Set { name, password_file, mechanism, dry_run } => {
             // This also reports an unreachable cluster before the password is typed.
-            let old = admin.users()?.into_iter().find(|user| user.name == name);
+            let users = admin.users()?;
+            let name = names::account(&name, |name| users.iter().any(|user| user.name == name));
+            let name = name.map_err(|reason| Failure::usage(format!("The name is invalid: {reason}")))?;
+            let old = users.into_iter().find(|user| user.name == name);
             let user = User { name, mechanisms: mechanism.map_or(MECHANISMS.to_vec(), |it| vec![it]) };
             if !dry_run {
                 admin.set_user(&user, &read_password(password_file.as_deref())?)?;

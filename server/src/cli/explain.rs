@@ -255,6 +255,7 @@ mod tests {
             Command::ElectPreferred(Some(id())),
             Command::ElectUnclean(id()),
             Command::ListTopics,
+            Command::ListQuotas,
             Command::SetReplicas(name(), 3),
             Command::SetPartitions(name(), 3),
             Command::SetMinIsr(name(), 1),

@@ -1,7 +1,7 @@
 //! Writes users' text into a command that an operator may paste into a shell.
 
 /// Returns true for a control character, and for a character that changes the direction of text.
-pub fn is_unprintable(c: char) -> bool {
+fn is_unprintable(c: char) -> bool {
     c.is_control() || matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 

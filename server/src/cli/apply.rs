@@ -81,6 +81,10 @@ pub(super) fn run(ApplyArgs { file, prune_configs, confirm, client }: ApplyArgs)
 
 fn parse(text: &str) -> Result<Vec<TopicSpec>, String> {
     let file: File = toml::from_str(text).map_err(|error| describe_toml_error(text, &error))?;
+    // A script that has failed leaves an empty file, which must not count as applied.
+    if file.topic.is_empty() {
+        return Err("it lists no topics; expected a table [[topic]] for each".to_owned());
+    }
     let mut names = BTreeSet::new();
     let spec = |Topic { name, partitions, replicas, config }| {
         if !names.insert(name.clone()) {

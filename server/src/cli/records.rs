@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser, TypedValueParser};
 use clap::{Args, ValueEnum};
+use credentials::shell;
 use records::{
     Data, FieldCondition, Header, HeaderCondition, LineFormat, LineOptions, LinePrinter, LineReader, Record,
     RecordFilter, SearchScope, Template,
@@ -335,7 +336,8 @@ pub(super) fn consume(client: &ClientArgs, args: ConsumeArgs) -> Outcome {
     for (partition, end) in cut_short {
         note(&format!(
             "corelog: {partition} may have committed records from offset {end} on, which are unavailable until a \
-             replica returns. Run `corelog explain {partition}`."
+             replica returns. Run `corelog explain {}`.",
+            shell::last_operand(&partition.to_string())
         ));
     }
     health(printer.is_complete && withheld.is_empty() && cut_short.is_empty())

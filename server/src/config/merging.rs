@@ -14,7 +14,7 @@ use super::{Serve, kraft, names, properties};
 
 impl Serve {
     pub(super) fn has_properties_file(&self) -> bool {
-        self.config.as_deref().and_then(Path::extension).is_some_and(|extension| extension == "properties")
+        self.config.as_deref().and_then(Path::extension).is_some_and(|it| it.eq_ignore_ascii_case("properties"))
     }
 
     /// Parses the `text` of the configuration file.

@@ -282,7 +282,7 @@ fn apply_shows_a_diff_and_converges() {
     assert_eq!(apply(file, "").expect_status(2).stdout, diff);
     apply(file, "--dry-run").expect_status(0);
     for (wrong, right, message) in [
-        ("replicas = 2", "replicas = 1", "topic alter old --replicas 2"),
+        ("replicas = 2", "replicas = 1", "topic alter --replicas 2 old"),
         ("partition = 3", "partitions = 3", "unknown field `partition`"),
         ("'new'", "'old'", "listed twice"),
         ("'soon'", "'1d'", "retention.ms"),

@@ -26,6 +26,7 @@ mod durability;
 mod endpoints;
 mod explain;
 mod few_descriptors;
+mod files;
 mod first_checkpoint;
 mod generated;
 mod groups;

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use credentials::shell;
 use serde::{Serialize, Serializer};
 
 use crate::admin::metadata::TopicPartition;
@@ -100,12 +101,7 @@ impl Command {
 
     /// Returns the command line for a POSIX shell. Names come from the cluster, so they are quoted where needed.
     pub(crate) fn line(&self, extra: &[(&'static str, String)]) -> String {
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.,:/=+@".contains(c);
-        let quoted =
-            self.arguments(extra).into_iter().map(|word| match !word.is_empty() && word.chars().all(is_plain) {
-                true => format!(" {word}"),
-                false => format!(" '{}'", word.replace('\'', "'\\''")),
-            });
+        let quoted = self.arguments(extra).into_iter().map(|word| format!(" {}", shell::quote(&word)));
         format!("corelog{}", String::from_iter(quoted))
     }
 

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use credentials::shell;
 use wire::protocol::messages::alter_share_group_offsets::{
     AlterShareGroupOffsetsRequest, AlterShareGroupOffsetsRequestPartition, AlterShareGroupOffsetsRequestTopic,
 };
@@ -52,7 +53,9 @@ impl GroupDescription {
         let partitions: Vec<i32> = positioned.map(|it| it.partition).collect();
         if partitions.is_empty() {
             let name = &self.name;
-            let message = format!("Group {name} has no offsets in topic {topic}; run `corelog group describe {name}`");
+            let operand = shell::last_operand(name);
+            let message =
+                format!("Group {name} has no offsets in topic {topic}; run `corelog group describe {operand}`");
             return Err(AdminError::new(ErrorKind::NotFound, message));
         }
         Ok(partitions)

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use credentials::shell;
 use serde::Serialize;
 
 use super::{GroupDescription, GroupKind, GroupPartition};
@@ -170,7 +171,8 @@ impl AdminClient {
         let (mut copied, old) = (committed(Some(&source)), committed(target.as_ref()));
         copied.retain(|id, _| topics.is_empty() || selected.contains(id));
         if copied.is_empty() {
-            let message = format!("Group {from} has no such offsets to copy; run `corelog group describe {from}`");
+            let operand = shell::last_operand(from);
+            let message = format!("Group {from} has no such offsets to copy; run `corelog group describe {operand}`");
             return Err(AdminError::new(ErrorKind::NotFound, message));
         }
         let ends = self.every_offset(copied.keys().cloned(), OffsetSpec::Latest)?;

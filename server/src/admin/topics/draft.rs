@@ -2,6 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use credentials::shell;
+
 use super::{ConfigChange, TopicChange, TopicSpec, replication_factor};
 use crate::admin::configs::{ConfigSource, Configs};
 use crate::admin::metadata::TopicInfo;
@@ -30,7 +32,8 @@ impl<'a> Draft<'a> {
             )));
         }
         if let Some(wanted) = spec.replicas.filter(|wanted| *wanted != replicas) {
-            let remedy = format!("Run `corelog topic alter {name} --replicas {wanted}`, which moves data");
+            let operand = shell::last_operand(name);
+            let remedy = format!("Run `corelog topic alter --replicas {wanted} {operand}`, which moves data");
             return Err(AdminError::new(
                 ErrorKind::Conflict,
                 format!("The replication factor is {replicas}. {remedy}"),

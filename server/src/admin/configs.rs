@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use engine_metadata::configs::topic_configs;
 use serde::Serialize;
 use wire::protocol::ApiKey;
-use wire::protocol::messages::describe_configs::{DescribeConfigsRequest, DescribeConfigsResource};
+use wire::protocol::messages::describe_configs::{
+    DescribeConfigsRequest, DescribeConfigsResource, DescribeConfigsResourceResult,
+};
 use wire::protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
 };
@@ -88,6 +91,24 @@ pub(crate) struct ConfigEntry {
     pub source: ConfigSource,
     pub is_read_only: bool,
     pub is_sensitive: bool,
+    /// The value that a topic gets if its own is removed. It is read only in a request for selected configs.
+    #[serde(skip)]
+    pub inherited: Option<String>,
+}
+
+/// Returns [`ConfigEntry::inherited`] from the synonyms of a topic config, which are in the order of their precedence.
+fn inherited_value(config: &DescribeConfigsResourceResult<'_>) -> Option<String> {
+    let def = topic_configs::find(&config.name)?;
+    let (own, others) = config.synonyms.split_first()?;
+    if ConfigSource::from_code(own.source) != ConfigSource::Topic {
+        return None;
+    }
+    let Some(next) = others.first() else { return def.config.default.map(str::to_owned) };
+    let value = next.value.as_deref()?;
+    match def.synonyms().iter().find(|synonym| *next.name == *synonym.name)?.factor {
+        1 => Some(value.to_owned()),
+        factor => Some(value.trim().parse::<i64>().ok()?.saturating_mul(factor).to_string()),
+    }
 }
 
 /// The configs of one resource, by name.
@@ -147,7 +168,11 @@ impl AdminClient {
             resource_name: (*name).into(),
             configuration_keys: keys.map(|keys| keys.iter().map(|key| (*key).into()).collect()),
         });
-        let request = DescribeConfigsRequest { resources: resources.collect(), ..Default::default() };
+        let request = DescribeConfigsRequest {
+            resources: resources.collect(),
+            include_synonyms: keys.is_some(),
+            ..Default::default()
+        };
         self.read(target, &request, 1..=4, |response| {
             let results = response.results.iter().map(|result| {
                 let configs = result.configs.iter().map(|it| {
@@ -156,6 +181,7 @@ impl AdminClient {
                         source: ConfigSource::from_code(it.config_source),
                         is_read_only: it.read_only,
                         is_sensitive: it.is_sensitive,
+                        inherited: inherited_value(it),
                     };
                     (it.name.to_string(), entry)
                 });

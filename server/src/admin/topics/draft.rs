@@ -73,18 +73,23 @@ impl<'a> Draft<'a> {
     /// Returns true if the change can delete records on a broker that has `configs` for the topic.
     fn may_delete_with(&self, configs: &Configs) -> bool {
         self.change.configs.iter().filter(|it| deletions::applies_to(&it.name, configs)).any(|it| {
-            let old = configs.get(&it.name).and_then(|entry| entry.value.as_deref());
-            deletions::may_delete_records(&it.name, old, it.new.as_deref())
+            let entry = configs.get(&it.name);
+            let new = it.new.as_deref().or_else(|| entry?.inherited.as_deref());
+            deletions::may_delete_records(&it.name, entry.and_then(|entry| entry.value.as_deref()), new)
         })
     }
 
-    /// Returns true if the change can delete records only on a broker that has another default.
+    /// Returns true if the brokers' defaults decide whether the change can delete records.
     fn depends_on_broker(&self) -> bool {
         let replaces_default = |it: &ConfigChange| {
             self.configs.get(&it.name).is_some_and(|entry| entry.source != ConfigSource::Topic)
                 && deletions::may_delete_records(&it.name, None, it.new.as_deref())
         };
-        !self.may_delete_with(self.configs) && self.change.configs.iter().any(replaces_default)
+        if self.may_delete_with(self.configs) {
+            self.change.configs.iter().any(|it| it.new.is_none())
+        } else {
+            self.change.configs.iter().any(replaces_default)
+        }
     }
 
     fn grows_compacted_topic(&self) -> bool {
@@ -101,13 +106,13 @@ impl AdminClient {
         let keys = Vec::from_iter(BTreeSet::from_iter(keys.chain([deletions::CLEANUP_POLICY])));
         let views = if names.is_empty() { Ok(Vec::new()) } else { self.topic_configs_on_all(&names, &keys) };
         for draft in &mut drafts {
-            let may_delete_elsewhere = || {
-                let Ok(views) = &views else { return true };
+            let may_delete_on_any = || {
+                let Some(views) = views.as_ref().ok().filter(|views| !views.is_empty()) else { return true };
                 let mut configs = views.iter().map(|view| view.get(&draft.topic.name)?.as_ref().ok());
                 configs.any(|configs| configs.is_none_or(|configs| draft.may_delete_with(configs)))
             };
             draft.change.may_delete_records =
-                draft.may_delete_with(draft.configs) || draft.depends_on_broker() && may_delete_elsewhere();
+                if draft.depends_on_broker() { may_delete_on_any() } else { draft.may_delete_with(draft.configs) };
         }
         let affected = drafts.iter_mut().filter(|it| it.change.may_delete_records || it.grows_compacted_topic());
         let affected = Vec::from_iter(affected);

@@ -95,7 +95,8 @@ fn schemas_are_registered_checked_and_printed() {
     let broken = node.send("check orders-value - --type avro", &record("AB")).expect_status(3);
     assert!(broken.stdout.contains("READER_FIELD_MISSING_DEFAULT_VALUE"), "{broken:?}");
     node.send("register orders-value - --type avro", &record("AB")).expect_status(1);
-    assert_ne!(node.send("check orders-value - --type avro", "{").status, 0);
+    let invalid = node.send("check orders-value - --type avro", "{").expect_status(3);
+    assert!(invalid.stdout.starts_with("The schema is invalid."), "{invalid:?}");
     node.send("check orders-value - --type avro --version 1", &record("Ab")).expect_status(0);
     assert_eq!(node.register("orders-value", &record("Ab")), 2);
 

@@ -35,11 +35,17 @@ impl SeekTarget {
                 return UnderstoodTarget { text: format!("{by:+}"), description };
             }
         };
+        position.into()
+    }
+}
+
+impl From<Position> for UnderstoodTarget {
+    fn from(position: Position) -> UnderstoodTarget {
         UnderstoodTarget { text: position.to_string(), description: position.describe() }
     }
 }
 
-/// The target of a seek, as it was understood.
+/// A position or the target of a seek, as it was understood.
 #[derive(Debug, Clone, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct UnderstoodTarget {

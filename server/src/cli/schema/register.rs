@@ -128,9 +128,13 @@ pub(super) fn check(
     let verdict = Verdict::deserialize(response).map_err(|error| format!("The response is invalid: {error}"))?;
     client.print(&verdict, |verdict| {
         let rules: String = verdict.messages.iter().map(|message| format!("\n  {}", escape(message))).collect();
-        match verdict.is_compatible {
-            true => format!("The schema is compatible with {name}."),
-            false => format!("The schema is not compatible with {name}.{rules}"),
+        // A registry reports a schema that it cannot parse as an incompatible one.
+        if verdict.messages.iter().any(|message| message.starts_with("Invalid schema")) {
+            format!("The schema is invalid.{rules}")
+        } else if verdict.is_compatible {
+            format!("The schema is compatible with {name}.")
+        } else {
+            format!("The schema is not compatible with {name}.{rules}")
         }
     });
     health(verdict.is_compatible)

@@ -11,8 +11,10 @@ use wire::record::Codec;
 use super::call::Call;
 use super::endpoint::NoQuery;
 use super::paging::Limit;
+use super::parameters;
 use super::topic_schemas::EncodeOptions;
 use crate::admin::clock::now;
+use crate::admin::groups::seek::UnderstoodTarget;
 use crate::admin::offsets::Position;
 use crate::admin::reader::{ReadOptions, RecordReader};
 use crate::admin::records::{Record, RecordFilter, SearchScope};
@@ -48,6 +50,8 @@ pub(super) struct ReadQuery {
     from: Option<String>,
     /// The position before which to stop, in the same forms. The default is `latest`. Not for a stream.
     until: Option<String>,
+    /// The time zone of a time without an offset, such as `Europe/Berlin`. The default is UTC.
+    zone: Option<String>,
     /// Read backwards from the end, so that the newest records come first. Not for a stream.
     newest: bool,
     /// Partition indexes, separated by commas. The default is all.
@@ -77,11 +81,6 @@ pub(super) struct ReadQuery {
     limit: Limit,
 }
 
-fn position(name: &str, text: Option<&str>, default: Position) -> ApiResult<Position> {
-    text.map_or(Ok(default), values::position)
-        .map_err(|reason| Problem::invalid(format!("{name} is invalid: {reason}")))
-}
-
 /// Compiles a search for the bytes of `text`.
 fn literal(call: &Call, text: &str, ignores_case: bool) -> ApiResult<Regex> {
     if text.len() > MAX_SEARCH_BYTES {
@@ -103,6 +102,11 @@ fn literal(call: &Call, text: &str, ignores_case: bool) -> ApiResult<Regex> {
 }
 
 impl ReadQuery {
+    fn position(&self, name: &str, text: Option<&str>) -> ApiResult<Option<Position>> {
+        let zone = parameters::zone(self.zone.as_deref())?;
+        text.map(|text| values::position_in(text, &zone)).transpose().map_err(parameters::invalid(name))
+    }
+
     fn options(&self, call: &Call, from: Position, until: Option<Position>) -> ApiResult<ReadOptions> {
         let partitions = self.partitions.iter().flat_map(|list| list.split(',')).map(|index| index.trim().parse());
         let partitions = partitions.collect::<Result<_, _>>();
@@ -112,7 +116,7 @@ impl ReadQuery {
         Ok(ReadOptions {
             partitions: partitions
                 .map_err(|_| Problem::invalid("partitions is invalid: expected indexes such as 0,3"))?,
-            from: position("from", self.from.as_deref(), from)?,
+            from: self.position("from", self.from.as_deref())?.unwrap_or(from),
             until,
             is_read_committed: !self.uncommitted,
             filter: RecordFilter {
@@ -144,22 +148,33 @@ pub(super) struct RecordPage {
     remaining: u64,
     /// One sentence for each reason why records are missing.
     warnings: Vec<String>,
+    from: UnderstoodTarget,
+    until: UnderstoodTarget,
 }
 
 pub(super) fn read(call: &Call, query: ReadQuery, (): ()) -> ApiResult<RecordPage> {
     if query.sample || query.newest && (query.from.is_some() || query.until.is_some()) {
         return Err(Problem::invalid("A page takes no sample, and newest excludes from and until"));
     }
-    let until = position("until", query.until.as_deref(), Position::Latest)?;
+    let until = query.position("until", query.until.as_deref())?.unwrap_or(Position::Latest);
     let (topic, options) = (call.name("topic"), query.options(call, Position::Earliest, Some(until))?);
     let limits = PageLimits { records: query.limit.0, search_bytes_per_s: call.search_bytes_per_s };
+    let from = UnderstoodTarget::from(options.from);
     let cursor = query.cursor.as_deref().map(str::parse).transpose()?;
     let page = match query.newest {
         true => call.admin().newest_records(topic, options, cursor, limits)?,
         false => call.admin().scan(topic, options, cursor, limits)?,
     };
     let (next_cursor, scanned, remaining) = (page.cursor.map(|it| it.to_string()), page.scanned, page.remaining);
-    Ok(RecordPage { items: page.records, next_cursor, scanned, remaining, warnings: page.warnings })
+    Ok(RecordPage {
+        items: page.records,
+        next_cursor,
+        scanned,
+        remaining,
+        warnings: page.warnings,
+        from,
+        until: until.into(),
+    })
 }
 
 /// The data of an event with the name `records`.

@@ -10,6 +10,7 @@ use crate::admin::acls::{Acl, ListedAcl, OPERATIONS, PERMISSIONS, RESOURCE_TYPES
 use crate::admin::quotas::Quota;
 use crate::admin::users::{MECHANISMS, User};
 use crate::admin::values::names;
+use crate::admin::{AdminError, ErrorKind};
 use crate::http::problem::{ApiResult, Problem};
 
 const MAX_PASSWORD_BYTES: usize = 1 << 10;
@@ -106,9 +107,12 @@ pub(super) fn users(call: &Call, query: SearchQuery, (): ()) -> ApiResult<Page<U
 pub(super) struct NewPassword {
     #[cfg_attr(test, schemars(length(min = 1, max = MAX_PASSWORD_BYTES)))]
     password: String,
+    /// Refuse to change the password of a user that exists. This also needs Describe on the cluster.
+    #[serde(default)]
+    is_new: bool,
 }
 
-pub(super) fn set_user(call: &Call, _: NoQuery, NewPassword { password }: NewPassword) -> ApiResult<User> {
+pub(super) fn set_user(call: &Call, _: NoQuery, NewPassword { password, is_new }: NewPassword) -> ApiResult<User> {
     let name = names::account(call.name("user"), |name| call.admin().user(name).is_ok());
     let user = User { name: name.map_err(parameters::invalid("The name"))?, mechanisms: MECHANISMS.into() };
     if password.is_empty() || password.len() > MAX_PASSWORD_BYTES {
@@ -116,6 +120,10 @@ pub(super) fn set_user(call: &Call, _: NoQuery, NewPassword { password }: NewPas
     }
     if !user.name.is_ascii() {
         return Err(Problem::invalid("The name must be ASCII, or the user could not log in with SCRAM"));
+    }
+    if is_new && call.admin().users()?.iter().any(|it| it.name == user.name) {
+        let message = format!("User {} already exists, and keeps its password", user.name);
+        return Err(AdminError::new(ErrorKind::AlreadyExists, message).into());
     }
     call.admin().set_user(&user, &password)?;
     Ok(user)

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::client::{Event, Http};
-use super::{column, start_open};
+use super::{column, start, start_open};
 use crate::broker::{Folder, await_some};
 use crate::client::Client;
 
@@ -61,6 +61,23 @@ fn a_topic_is_created_altered_and_deleted() {
     http.get("topics/t").expect(404);
 }
 
+#[test]
+fn removing_a_retention_can_delete_records_only_if_the_default_is_shorter() {
+    let folder = Folder::new("http-default-retention");
+    let (_broker, http) = start(&folder, "--listen 127.0.0.1:0", "log.retention.hours=2\n");
+    http.create_topic("t", 1);
+    for (name, own, may_delete) in [
+        ("retention.ms", "1h", false),
+        ("retention.ms", "3h", true),
+        ("retention.ms", "-1", true),
+        ("retention.bytes", "1GiB", false),
+    ] {
+        http.send("PATCH", "topics/t", json!({ "configs": { name: own } })).expect(200);
+        let plan = http.send("PATCH", "topics/t", json!({ "configs": { name: null }, "dry_run": true }));
+        assert_eq!(plan.expect(200).json()["may_delete_records"], may_delete, "{name}={own}");
+    }
+}
+
 /// Creates a topic whose records may have any timestamp.
 fn create_topic(http: &Http, partitions: usize) {
     let configs = json!({ "message.timestamp.after.max.ms": i64::MAX.to_string() });
@@ -83,6 +100,8 @@ fn pages_of_records_are_merged_by_time_and_can_start_at_a_time() {
         assert_eq!(values(&http, &format!("newest=true&limit={limit}")), texts(&mut (0..60).rev()), "{limit}");
     }
     assert_eq!(values(&http, "from=2100-01-01T00:00:50Z&limit=3"), texts(&mut (50..60)));
+    let local = http.get("topics/t/records?from=2100-01-01+01:01&zone=Europe/Berlin").expect(200).json();
+    assert_eq!(local["from"]["text"], "2100-01-01T00:01:00Z");
     let range = format!("from=@{}&until=@{}&limit=4", TIME_MS + 10_500, TIME_MS + 20_000);
     assert_eq!(values(&http, &range), texts(&mut (11..20)));
     assert_eq!(values(&http, "from=2101-01-01T00:00:00Z"), json!([]));

@@ -93,7 +93,7 @@ class Tab:
 
     @contextlib.contextmanager
     def failing_request(self, status: int, path: str) -> Iterator[None]:
-        """Expects the line that Chromium logs for a failed request to the admin API, exactly once."""
+        """Expects the line that Chromium logs for a failed request, exactly once."""
         pattern = f"Failed to load resource: .* status of {status} .* at {self.api.origin}/api/v1{re.escape(path)}"
 
         def find() -> str | None:

@@ -6,8 +6,9 @@ import re
 
 import pytest
 import tools
-from check.api_client import Api, wait_until
+from check.api_client import TIMEOUT_S, Api, wait_until
 from check.console.tab import SMALL_BROKER, operate
+from confluent_kafka.admin import AclBinding, AclOperation, AclPermissionType, AdminClient
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from local_cluster import AUTHORIZER, LocalCluster
 from playwright.sync_api import expect
@@ -15,6 +16,12 @@ from playwright.sync_api import expect
 pytestmark = pytest.mark.ci
 
 PASSWORDS = {"admin": "Admin-Secret-1", "ada": "Ada-Secret-2"}
+ADMIN_LOGIN = {
+    "security.protocol": "SASL_PLAINTEXT",
+    "sasl.mechanism": "SCRAM-SHA-256",
+    "sasl.username": "admin",
+    "sasl.password": PASSWORDS["admin"],
+}
 
 
 def log_in(ui, user, password=None):
@@ -50,6 +57,13 @@ def manage_users(ui):
         expect(ui.dialog.get_by_role("code")).not_to_contain_text(password)
         assert name in ui.run_command(stdin=f"{password}\n")
         ui.finish("Create")
+    ui.start("Create user")
+    ui.fill({"Name": "ada", "Password": "Another-Secret-4"})
+    with ui.failing_request(409, "/users/ada"):
+        ui.button("Create").click()
+    expect(ui.dialog.get_by_role("alert")).to_contain_text("User ada already exists")
+    ui.screenshot("existing-user")
+    ui.finish("Cancel")
     ui.start("Delete", ui.rows("Users").filter(has_text="temporary"))
     assert "temporary" in ui.run_command()
     ui.finish("Delete")
@@ -60,7 +74,7 @@ def manage_users(ui):
 def manage_acls(ui):
     ui.go_to("ACLs")
     ui.start("Add ACLs")
-    ui.fill({"Principal": "ada", "Resource name": "public"})
+    ui.fill({"Principal": "user:ada ", "Resource name": "public"})
     for operation in "read", "write":
         ui.dialog.get_by_label(operation, exact=True).check()
     assert "User:ada" in ui.run_command()
@@ -71,6 +85,30 @@ def manage_acls(ui):
     assert "User:ada" in ui.run_command()
     ui.finish("Delete")
     expect(ui.column("ACLs", "Operation")).to_have_text(["read"])
+
+
+def mistyped_acls(ui):
+    ui.start("Add ACLs")
+    ui.dialog.get_by_label("read", exact=True).check()
+    ui.select("Pattern", "prefixed")
+    for name, host, reason in ("a", "localhost", "must be an IP address"), ("*", "", "has the prefix *"):
+        ui.fill({"Principal": "app", "Resource name": name, "Host": host})
+        with ui.failing_request(400, "/acls"):
+            ui.button("Add").click()
+        expect(ui.dialog.get_by_role("alert")).to_contain_text(reason)
+    ui.screenshot("refused-acl")
+    ui.finish("Cancel")
+    admin = AdminClient({**ui.cluster.client, **ADMIN_LOGIN})
+    rule = "User:app ", "*", AclOperation.READ, AclPermissionType.DENY
+    for created in admin.create_acls([AclBinding("topic", "public", "literal", *rule)]).values():
+        created.result(TIMEOUT_S)
+    ui.page.reload()
+    expect(ui.column("ACLs", "Problem")).to_have_text(["", re.compile("cannot match.*stray spaces")])
+    ui.screenshot("mistyped-acl")
+    ui.start("Delete", ui.rows("ACLs").filter(has_text="cannot match"))
+    assert "User:app" in ui.run_command()
+    ui.finish("Delete")
+    expect(ui.column("ACLs", "Principal")).to_have_text(["User:ada"])
     ui.go_to("Topics")
     expect(ui.column("Topics", "Topic")).to_have_text(["private", "public"])
     log_out(ui)
@@ -118,7 +156,8 @@ def test_password(corelog, tmp_path):
             admin.call("POST", "/topics", {"name": topic, "partitions": 1})
             admin.call("POST", f"/topics/{topic}/records", {"records": [{"value": f"{topic} record"}]})
         environment = {"CORELOG_COMMAND_CONFIG": str(client)}
-        operate(cluster, wrong_password, manage_users, manage_acls, limited_user, environment=environment)
+        steps = wrong_password, manage_users, manage_acls, mistyped_acls, limited_user
+        operate(cluster, *steps, environment=environment)
 
 
 def create_topic_as(ui, user):

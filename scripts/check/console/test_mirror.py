@@ -59,7 +59,7 @@ def test_mirror(corelog, tmp_path, cleanup):
         assert source_node.stop() == 0, source_node.ending()
         wait_until("the mirror's problem", lambda: ui.api.get("/mirrors/backup")["problems"])
         ui.page.reload()
-        expect(ui.main.locator(".health")).to_contain_text("A mirror needs attention. backup: failing.")
+        expect(ui.main.locator(".health")).to_contain_text("Mirror backup needs attention: failing.")
         assert ui.green_states() == ["Up"]
         ui.screenshot("overview-mirror-failing")
         ui.go_to("Topics")

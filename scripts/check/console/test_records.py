@@ -1,6 +1,5 @@
 """Follows, searches, pages through and exports records in the console, and checks that none goes missing."""
 
-import json
 import re
 import time
 

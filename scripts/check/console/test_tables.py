@@ -110,7 +110,7 @@ def apply_notices_another_change(ui):
         return next(it["value"] for it in ui.api.get("/topics/t9/configs")["items"] if it["name"] == "retention.ms")
 
     ui.start("Edit retention.ms")
-    ui.fill({"Value": "40d"})
+    ui.fill({"Value": "40d "})
     ui.button("Preview").click()
     expect(ui.column("Changes", "Old")).to_contain_text(["30 d"])
     ui.api.call("PATCH", "/topics/t9", {"configs": {"retention.ms": "-1"}})

@@ -76,7 +76,7 @@ const OUTDATED_PLAN = {
  * canApply, essence, isAutomatic, label}`, the change needs a plan for the current `input` first, and `apply` receives
  * that plan. Enter then only loads the plan, so that pressing it twice changes nothing. With `essence`, a function of a
  * plan, the plan is loaded again just before the change, and must have the same essence. `render` puts its warnings
- * first, because a long plan is scrolled to its start.
+ * first, because a long plan is scrolled to its start. `command` is a line, or a function of the plan or of null.
  */
 export function ActionDialog(props) {
   const { title, action, command, apply, preview, isDangerous, isReady = true, isWide, children } = props;
@@ -134,7 +134,7 @@ export function ActionDialog(props) {
         <div class="dialog-command">
           <${ErrorNotice} error=${error} />
           <p class="label">Equivalent command</p>
-          <${Command} line=${command} />
+          <${Command} line=${typeof command === 'function' ? command(plan) : command} />
         </div>
         <footer class="dialog-footer">
           ${task && html`<${Spinner} />`}

@@ -6,26 +6,21 @@ import { Icon } from './icon.js';
 
 const VERBATIM = { autocomplete: 'off', autocapitalize: 'off', spellcheck: false };
 
-/** Attributes for fields with a list of partitions, an offset, or a time. A number alone is not a time. */
-export const PARTITIONS_INPUT = { pattern: ' *\\d+( *, *\\d+)* *', placeholder: 'All', title: 'Indexes, such as 0,3' };
-export const OFFSET_INPUT = { pattern: '\\d+', placeholder: '4200', title: 'An offset, such as 4200', required: true };
-export const TIME_INPUT = {
-  pattern: '(?![+\\-]?\\d+$).+',
-  placeholder: '-15m or 2026-03-01 12:00',
-  title: 'A time, such as -15m or 2026-03-01 12:00. Without an offset, it is in your time zone.',
-  required: true,
+/** Attributes for a field with a list of partitions. */
+export const PARTITIONS_INPUT = {
+  pattern: ' *\\d+( *, *\\d+)* *', placeholder: 'All', title: 'Indexes, such as 0,3',
 };
 
-/**
- * Returns the text of a position field for the API. The console shows local times, but the API and the command line take
- * a time without an offset for UTC.
- */
-export function positionText(input) {
-  const text = input.trim();
-  const local = /^(\d{4}-\d\d-\d\d)(?:[ T](\d\d:\d\d(?::\d\d(?:\.\d+)?)?))?$/.exec(text);
-  const date = local && new Date(`${local[1]}T${local[2] ?? '00:00'}`);
-  return date && !Number.isNaN(date.getTime()) ? date.toISOString() : text;
-}
+/** The node parses a typed time without an offset in this zone, because the console shows local times. */
+export const TIME_ZONE = Intl.DateTimeFormat().resolvedOptions().timeZone;
+
+/** Attributes for a field with a position. */
+export const POSITION_INPUT = {
+  label: 'Position',
+  placeholder: '-15m, 2026-03-01 12:00 or 4200',
+  title: `A time or an offset. A time without a UTC offset is in ${TIME_ZONE}.`,
+  required: true,
+};
 
 /** Returns the values of a form, a function that returns the properties for one field, and a setter for several. */
 export function useForm(initial) {

@@ -53,8 +53,8 @@ async function readFaults(target, { query: { withTopics }, signal }) {
 }
 
 /**
- * Returns a resource with the names and states of the `mirrors` that do not keep up. With `withTopics`, its `topics` maps
- * the names of the affected copies to their states. It is read only while the nodes and partitions are healthy.
+ * Returns a resource with the names and states of the `mirrors` that do not keep up. With `withTopics`, its `topics`
+ * maps the names of the affected copies to their states. It is read only while the overview is healthy.
  */
 export function useMirrorFaults({ data: overview }, withTopics) {
   const isWanted = Boolean(overview?.healthy && overview.may_describe_cluster);

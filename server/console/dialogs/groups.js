@@ -1,7 +1,7 @@
 // Dialogs that reset the offsets of a group and delete a group.
 
 import { ActionDialog } from '../components/dialog.js';
-import { Input, OFFSET_INPUT, PARTITIONS_INPUT, positionText, Select, TIME_INPUT, useForm } from '../components/form.js';
+import { Input, PARTITIONS_INPUT, POSITION_INPUT, Select, TIME_ZONE, useForm } from '../components/form.js';
 import { Notice } from '../components/states.js';
 import { column, numberColumn, Table, textColumn } from '../components/table.js';
 import { Message, Muted, Text } from '../components/text.js';
@@ -12,14 +12,8 @@ import { navigate } from '../lib/router.js';
 import { html } from '../lib/ui.js';
 
 const MAX_SHOWN_CHANGES = 200;
-const TARGETS = [
-  ['earliest', 'Earliest'], ['latest', 'Latest'], ['time', 'Time'], ['offset', 'Offset'], ['shift', 'Shift'],
-];
-const POSITION_INPUTS = {
-  time: { ...TIME_INPUT, label: 'Time' },
-  offset: { ...OFFSET_INPUT, label: 'Offset' },
-  shift: { label: 'Shift', pattern: '[+\\-]\\d+', placeholder: '+100 or -100', title: '+100 or -100', required: true },
-};
+const TARGETS = [['earliest', 'Earliest'], ['latest', 'Latest'], ['position', 'Time, offset or shift']];
+const POSITION_HINT = 'A number with a sign, such as -100, is a shift.';
 
 const difference = (one, other) => BigInt(one) - BigInt(other);
 
@@ -33,8 +27,9 @@ function effect(shift, { is_clamped }) {
   return html`${text}${is_clamped && html` <${Muted}>(limited to the log)<//>`}`;
 }
 
-const OffsetPlan = ({ plan: { changes, conflict } }) => html`
+const OffsetPlan = ({ plan: { changes, conflict, to } }) => html`
   ${conflict && html`<${Notice} tone="warning"><${Message} value=${conflict.message} /><//>`}
+  <p>Target: <strong><${Message} value=${to.description} /></strong></p>
   <${Table} label="New offsets" rows=${changes} maxRows=${MAX_SHOWN_CHANGES} columns=${[
     textColumn('Topic', '30%', (it) => it.topic),
     numberColumn('Partition', (it) => it.partition, identifier),
@@ -48,9 +43,10 @@ const OffsetPlan = ({ plan: { changes, conflict } }) => html`
 
 export function ResetOffsetsDialog({ group }) {
   const [values, field, change] = useForm({ target: 'earliest', position: '', topic: '', partitions: '' });
-  const positionInput = POSITION_INPUTS[values.target];
+  const isTyped = values.target === 'position';
   const query = {
-    to: positionInput ? positionText(values.position) : values.target,
+    to: isTyped ? values.position : values.target,
+    zone: isTyped && TIME_ZONE,
     topic: values.topic,
     partitions: values.topic && values.partitions.replaceAll(' ', ''),
   };
@@ -61,19 +57,21 @@ export function ResetOffsetsDialog({ group }) {
     render: (plan) => html`<${OffsetPlan} plan=${plan} />`,
     canApply: (plan) => !plan.conflict && plan.changes.length > 0,
   };
+  // The command would take a typed time for UTC.
+  const command = (plan) => commands.seek(group.name, { ...query, to: isTyped ? plan?.to.text : query.to });
   async function apply(plan) {
     const changes = plan.changes.map(({ end, is_clamped, ...offsets }) => offsets);
     await request('PATCH', target, { body: { changes } });
     return `Changed ${count(changes.length, 'offset')} of group ${group.name}.`;
   }
   return html`
-    <${ActionDialog} title="Reset offsets" action="Apply" isWide isDangerous command=${commands.seek(group.name, query)}
-      preview=${preview} apply=${apply}>
+    <${ActionDialog} title="Reset offsets" action="Apply" isWide isDangerous command=${command} preview=${preview}
+      apply=${apply}>
       <p>The consumers of the group must be stopped. Nothing changes if the group commits after the preview.</p>
       <div class="field-row">
         <${Select} label="Reset to" options=${TARGETS} value=${values.target}
           onChange=${(it) => change({ target: it, position: '' })} />
-        ${positionInput && html`<${Input} key=${values.target} ...${positionInput} ...${field('position')} />`}
+        ${isTyped && html`<${Input} ...${POSITION_INPUT} hint=${POSITION_HINT} ...${field('position')} />`}
       </div>
       <div class="field-row">
         <${Select} label="Topic" options=${[['', 'All topics'], ...group.topics]} ...${field('topic')} />

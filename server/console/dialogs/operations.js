@@ -10,15 +10,13 @@ import * as commands from '../lib/commands.js';
 import * as format from '../lib/format.js';
 import { html } from '../lib/ui.js';
 
-const MIB = 2 ** 20;
-const MAX_THROTTLE_MIB = 1_000_000;
-
-const Plan = ({ plan }) => html`
+const Plan = ({ plan, copiesData }) => html`
   <${Warnings} warnings=${plan.warnings} />
   <${Facts} items=${[
     ['Partitions to move', format.number(plan.moves)],
     ['Data to copy', format.bytes(plan.bytes)],
     ['Leader changes', format.number(plan.leader_changes)],
+    copiesData && ['Throttle', plan.throttle > 0 ? format.byteRate(plan.throttle) : 'No limit'],
     plan.bytes > 0 && plan.estimated_seconds !== null
       && ['Estimated time', format.duration(Number(plan.estimated_seconds) * 1_000)],
     plan.removes_vote && ['Quorum vote', plan.vote_goes_to === null ? 'Removed' : `Moves to node ${plan.vote_goes_to}`],
@@ -27,24 +25,23 @@ const Plan = ({ plan }) => html`
 /** Plans an operation with a dry run, and starts it. `command` is a function of the throttle. */
 function OperationDialog({ target, fields, command, copiesData = true, plansAtOnce = true, children, ...dialog }) {
   const [{ throttle }, field] = useForm({ throttle: '' });
-  const body = { ...fields, throttle: throttle === '' ? undefined : Math.round(Number(throttle) * MIB) };
+  const body = { ...fields, throttle: throttle || undefined };
   const preview = {
     input: [fields, throttle].map((it) => JSON.stringify(it ?? null)),
     isAutomatic: plansAtOnce,
     load: async () => (await request('POST', target, { body: { ...body, dry_run: true } })).plan,
-    render: (plan) => html`<${Plan} plan=${plan} />`,
+    render: (plan) => html`<${Plan} plan=${plan} copiesData=${copiesData} />`,
   };
   async function apply() {
     const { operation } = await request('POST', target, { body });
     return operation.id === 0 ? 'There was nothing to do.' : `Started the ${operation.description}.`;
   }
   return html`
-    <${ActionDialog} ...${dialog} command=${command(throttle && `${throttle}MiB/s`)} preview=${preview} apply=${apply}>
+    <${ActionDialog} ...${dialog} command=${command(throttle)} preview=${preview} apply=${apply}>
       ${children}
       ${copiesData && html`
-        <${Input} label="Throttle in MiB/s" type="number" min="0" max=${MAX_THROTTLE_MIB} step="0.01"
-          placeholder="Cluster default" hint="Limits the copying to and from each node. 0 is no limit."
-          ...${field('throttle')} />`}
+        <${Input} label="Throttle" placeholder="Cluster default"
+          hint="Limits the copying to and from each node, such as 50MiB/s. 0 is no limit." ...${field('throttle')} />`}
     <//>`;
 }
 

@@ -4,10 +4,9 @@ import { ActionDialog } from '../components/dialog.js';
 import { Checkbox, Input, Select, useForm } from '../components/form.js';
 import { Facts } from '../components/layout.js';
 import { Notice } from '../components/states.js';
-import { Text } from '../components/text.js';
+import { Message, Text } from '../components/text.js';
 import { path, request } from '../lib/api.js';
 import * as commands from '../lib/commands.js';
-import { count } from '../lib/format.js';
 import { html } from '../lib/ui.js';
 
 const CONFIG_OPERATIONS = ['describe-configs', 'alter-configs'];
@@ -25,18 +24,18 @@ export function AddAclDialog() {
   });
   const isCluster = values.type === 'cluster';
   const acl = {
-    principal: values.user.startsWith('User:') ? values.user : `User:${values.user}`,
+    principal: values.user,
     permission: values.permission,
     resource_type: values.type,
     ...(!isCluster && { name: values.name, pattern: values.pattern }),
-    host: values.host.trim() || '*',
+    host: values.host || '*',
   };
   const operations = OPERATIONS[values.type].filter((it) => values.operations.includes(it));
   const select = (operation, isSelected) =>
     change({ operations: isSelected ? [...operations, operation] : operations.filter((it) => it !== operation) });
   async function apply() {
     await request('POST', '/acls', { body: { acls: operations.map((operation) => ({ ...acl, operation })) } });
-    return `Added ${count(operations.length, 'ACL')}.`;
+    return 'Added the ACLs.';
   }
   return html`
     <${ActionDialog} title="Add ACLs" action="Add" isReady=${operations.length > 0} apply=${apply}
@@ -47,7 +46,7 @@ export function AddAclDialog() {
       </div>
       <div class="field-row">
         <${Select} label="Resource type" options=${Object.keys(OPERATIONS)} ...${field('type')} />
-        <${Input} label="Host" placeholder="All hosts" ...${field('host')} />
+        <${Input} label="Host" placeholder="An IP address or range, or all" ...${field('host')} />
       </div>
       ${!isCluster && html`
         <div class="field-row">
@@ -64,7 +63,7 @@ export function AddAclDialog() {
     <//>`;
 }
 
-export function DeleteAclDialog({ acl }) {
+export function DeleteAclDialog({ acl: { defect, ...acl } }) {
   const apply = () => request('DELETE', '/acls', { query: acl }).then(() => 'Deleted the ACL.');
   return html`
     <${ActionDialog} title="Delete the ACL" action="Delete" isDangerous apply=${apply}
@@ -76,6 +75,7 @@ export function DeleteAclDialog({ acl }) {
         ['Host', html`<${Text} value=${acl.host} />`],
       ]} />
       ${acl.permission === 'deny' && html`<${Notice} tone="warning">Deleting an ACL that denies can grant access.<//>`}
+      ${defect && html`<${Notice}><strong>This ACL looks mistyped:</strong> <${Message} value=${defect} />.<//>`}
     <//>`;
 }
 
@@ -84,14 +84,15 @@ export function SetUserDialog({ name }) {
   const [values, field] = useForm({ name: name ?? '', password: '' });
   const isNew = name === undefined;
   async function apply() {
-    await request('PUT', path`/users/${values.name}`, { body: { password: values.password } });
-    return `Set the password of user ${values.name}.`;
+    const body = { password: values.password, is_new: isNew };
+    const user = await request('PUT', path`/users/${values.name}`, { body });
+    return isNew ? `Created user ${user.name}.` : `Changed the password of user ${user.name}.`;
   }
   return html`
     <${ActionDialog} title=${isNew ? 'Create a user' : 'Change the password'} action=${isNew ? 'Create' : 'Change'}
       command=${commands.setUser(values.name)} apply=${apply}>
       ${isNew
-        ? html`<${Input} label="Name" required hint="If the user exists, its password changes." ...${field('name')} />`
+        ? html`<${Input} label="Name" required ...${field('name')} />`
         : html`<p>User <strong><${Text} value=${name} /></strong> needs the new password at its next login.</p>`}
       <${Input} label="Password" type="password" autocomplete="new-password" required ...${field('password')}
         hint="For SCRAM-SHA-256 and SCRAM-SHA-512. The command asks for the password." />

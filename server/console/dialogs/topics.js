@@ -64,7 +64,11 @@ function TopicChange({ change }) {
   if (rows.length === 0) return html`<${Notice}>The topic already has these settings.<//>`;
   return html`
     ${change.may_delete_records && html`<${Deletion} maxRecords=${change.max_deleted_records} />`}
-    ${addsPartitions && html`<${Notice}>Most keys will belong to another partition. This cannot be undone.<//>`}
+    ${addsPartitions && html`
+      <${Notice} tone=${change.moves_compacted_keys ? 'warning' : 'info'}>
+        Most keys will belong to another partition. This cannot be undone.
+        ${change.moves_compacted_keys && ' Compaction will never replace or delete the old values of those keys.'}
+      <//>`}
     <${Table} label="Changes" rows=${rows} columns=${[
       textColumn('Setting', '36%', (row) => row.name),
       textColumn('Old', '32%', (row) => row.old, value('None')),

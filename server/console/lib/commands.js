@@ -118,13 +118,11 @@ export const failOverMirror = (name, topic) => line('mirror failover', [name], {
 export const resyncMirror = (name, topic) => line('mirror resync', [name], { topics: escapeRegex(topic) });
 export const deleteMirror = (name) => line('mirror delete', [name]);
 
-/** `verb` is `set` or `delete`. Returns null if the command has no flags for the ACL. */
+/** `verb` is `set` with the typed texts, or `delete` with the stored ones. Returns null if the command has no flags. */
 export function acl(verb, { principal, resource_type, name, pattern, permission, host }, operations) {
-  if (!ACL_RESOURCE_FLAGS.includes(resource_type) || !principal.startsWith('User:')) return null;
-  const user = principal.slice('User:'.length);
+  if (!ACL_RESOURCE_FLAGS.includes(resource_type)) return null;
   return line(`acl ${verb}`, [], {
-    // The command removes one such prefix.
-    user: user.startsWith('User:') ? principal : user || 'USER',
+    user: principal || 'USER',
     [resource_type]: resource_type === 'cluster' || name || 'NAME',
     prefixed: pattern === 'prefixed',
     operation: operations.join(','),

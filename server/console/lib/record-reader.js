@@ -25,6 +25,8 @@ const INITIAL = {
   bytes: 0,
   /** The number of records received, including those that are no longer kept. */
   received: 0,
+  /** The start of a scan, as the node has understood it. */
+  from: null,
   scanned: 0,
   /** The offsets that a scan or a tail has yet to read. */
   remaining: null,
@@ -63,6 +65,7 @@ async function scan(topic, query, { cursor }, signal, update) {
     wanted -= page.items.length;
     update((old) => ({
       ...receive(old, page),
+      from: old.from ?? page.from,
       scanned: old.scanned + Number(page.scanned),
       remaining: Number(page.remaining),
       cursor: page.next_cursor,
@@ -75,7 +78,7 @@ async function scan(topic, query, { cursor }, signal, update) {
  * Follows the topic, and resumes at the last event after an interruption. A browser has few connections for all its
  * tabs, so a hidden tab closes a stream that it can resume. A search falls behind rather than skip a record.
  */
-async function tail(topic, { newest, from, ...filter }, { cursor, hasBegun }, signal, update) {
+async function tail(topic, { newest, from, zone, ...filter }, { cursor, hasBegun }, signal, update) {
   const isParked = () => isTabHidden.value && cursor;
   function onOpen() {
     const gaps = hasBegun && !cursor ? [GAP] : [];

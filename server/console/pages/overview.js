@@ -32,8 +32,8 @@ const coverageOf = (overview) =>
 const withoutWarnings = (cluster) => ({ ...cluster, data: cluster.data && { ...cluster.data, warnings: [] } });
 
 function mirrorSummary([first, ...others]) {
-  const subject = others.length > 0 ? `${others.length + 1} mirrors need` : 'A mirror needs';
-  return `${subject} attention. ${first.name}: ${first.text.toLowerCase()}.`;
+  const total = others.length > 0 ? ` In all, ${others.length + 1} mirrors need attention.` : '';
+  return `Mirror ${first.name} needs attention: ${first.text.toLowerCase()}.${total}`;
 }
 
 /** The overview has the verdict on the nodes and partitions. Groups are examined only while one may be behind. */
@@ -45,7 +45,7 @@ function Health({ overview, overview: { healthy, summary }, mirrorFaults }) {
   if (!healthy) return verdict('danger', summary);
   if (mirrors.length > 0) return verdict('warning', [mirrorSummary(mirrors), problems?.summary].join(' '));
   if (problems) return verdict('warning', problems.summary);
-  if (mirrorFaults.error) return verdict('neutral', 'The nodes and partitions are healthy. The mirrors cannot be read.');
+  if (mirrorFaults.error) return verdict('neutral', 'Nodes and partitions are healthy. The mirrors cannot be read.');
   return verdict(isHealthKnown(overview) && mirrorFaults.data ? 'ok' : 'neutral', summary);
 }
 

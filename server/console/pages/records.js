@@ -1,6 +1,6 @@
 import { Command } from '../components/command.js';
 import { ActionButton, openDialog } from '../components/dialog.js';
-import { Input, OFFSET_INPUT, PARTITIONS_INPUT, positionText, Select, TIME_INPUT, useForm } from '../components/form.js';
+import { Input, PARTITIONS_INPUT, POSITION_INPUT, Select, TIME_ZONE, useForm } from '../components/form.js';
 import { Badge, Bar, Card, PageHeader } from '../components/layout.js';
 import { Empty, ErrorNotice, Failure, Loading, Notice, Spinner, Warnings } from '../components/states.js';
 import { column, numberColumn, Table, textColumn } from '../components/table.js';
@@ -23,8 +23,7 @@ const CONDITIONS = {
   field: ['field', 'PATH=TEXT, such as user.id=42'],
   named: ['header', 'NAME=VALUE, or only NAME'],
 };
-const STARTS = [['newest', 'Newest'], ['earliest', 'Earliest'], ['time', 'Time'], ['offset', 'Offset']];
-const POSITION_INPUTS = { time: { ...TIME_INPUT, label: 'Time' }, offset: { ...OFFSET_INPUT, label: 'Offset' } };
+const STARTS = [['newest', 'Newest'], ['earliest', 'Earliest'], ['position', 'Time or offset']];
 const ACTIVE_STATUSES = ['reading', 'connecting', 'live'];
 /** The table of a live tail has this many rows at first. */
 const TAIL_ROWS = 1_000;
@@ -40,7 +39,7 @@ function queryOf(values) {
   const start = startOf(values);
   const condition = CONDITIONS[scope]?.[0];
   return {
-    ...(start === 'newest' ? { newest: true } : { from: start === 'earliest' ? start : positionText(position) }),
+    ...{ newest: { newest: true }, earliest: { from: start }, position: { from: position, zone: TIME_ZONE } }[start],
     ...(text && (condition ? { [condition]: text } : { contains: text, in: scope, ignore_case: !hasCapitals(text) })),
     partitions: partitions.replaceAll(' ', ''),
   };
@@ -68,12 +67,13 @@ function Records({ topic, records, isPartial, onProduced }) {
       ]} />`;
 }
 
-function progressText({ query, isTail }, { status, received, scanned, remaining }) {
+function progressText({ query, isTail }, { status, from, received, scanned, remaining }) {
   if (status === 'failed' && received === 0) return '';
   const matches = `${format.number(received)} ${received === 1 ? 'match' : 'matches'}`;
   return [
     isSearch(query) ? matches : format.count(received, 'record'),
     (query.newest || isTail) && 'newest first',
+    query.zone && from && `from ${from.description}`,
     !isTail && isSearch(query) && `${format.count(scanned, 'offset')} searched`,
     status !== 'done' && remaining > 0 && `${format.count(remaining, 'offset')} ${isTail ? 'behind' : 'remaining'}`,
     status === 'stopped' && 'stopped',
@@ -124,7 +124,8 @@ function Results({ topic, view, reader, onRetry, onProduced }) {
     () => html`<${Records} topic=${topic} records=${rows} isPartial=${isPartial} onProduced=${onProduced} />`,
     [topic, rows, isPartial, view],
   );
-  const button = (text, onClick) => html`<button type="button" class="button small" onClick=${onClick}>${text}</button>`;
+  const button = (text, onClick) =>
+    html`<button type="button" class="button small" onClick=${onClick}>${text}</button>`;
   return html`
     <${Card}>
       <header class="card-header">
@@ -158,14 +159,15 @@ function Results({ topic, view, reader, onRetry, onProduced }) {
 /** The query of the route can name `partitions` and an `offset` to start at. */
 export function RecordsPage({ name, query: { partitions = '', offset = '' } }) {
   const [submitted, keep] = useKeptState('records', {
-    text: '', scope: 'all', start: offset ? 'offset' : 'newest', position: offset, partitions,
+    text: '', scope: 'all', start: offset ? 'position' : 'newest', position: offset, partitions,
   });
   const [values, field, change] = useForm(submitted);
   const query = queryOf(values);
   const [view, setView] = useState({ query, isTail: false });
   const reader = useRecords(name, view);
   const isTailing = view.isTail && ACTIVE_STATUSES.includes(reader.status);
-  const positionInput = POSITION_INPUTS[values.start];
+  // The command would take a typed time for UTC.
+  const shown = view.query.zone ? { ...view.query, from: reader.from?.text ?? 'POSITION' } : view.query;
   const decode = reader.records.some((it) => it.key_decoded || it.value_decoded);
 
   function read(isTail) {
@@ -192,7 +194,7 @@ export function RecordsPage({ name, query: { partitions = '', offset = '' } }) {
       <${Select} label="In" options=${SCOPES} ...${field('scope')} />
       <${Select} label="Start at" options=${values.text ? STARTS.slice(1) : STARTS} value=${startOf(values)}
         onChange=${(start) => change({ start, position: '' })} />
-      ${positionInput && html`<${Input} key=${values.start} ...${positionInput} size="26" ...${field('position')} />`}
+      ${values.start === 'position' && html`<${Input} ...${POSITION_INPUT} size="28" ...${field('position')} />`}
       <${Input} label="Partitions" ...${PARTITIONS_INPUT} size="7" ...${field('partitions')} />
       <div class="actions">
         <button type="submit" class="button">${values.text ? 'Search' : 'Read'}</button>
@@ -201,6 +203,6 @@ export function RecordsPage({ name, query: { partitions = '', offset = '' } }) {
         </button>
       </div>
     </form>
-    <${Command} line=${commands.consume(name, query, { follow: isTailing, newestCount: PAGE_RECORDS, decode })} />
+    <${Command} line=${commands.consume(name, shown, { follow: isTailing, newestCount: PAGE_RECORDS, decode })} />
     <${Results} topic=${name} view=${view} reader=${reader} onRetry=${readAgain} onProduced=${onProduced} />`;
 }

@@ -46,7 +46,7 @@ export function AddAclDialog() {
       </div>
       <div class="field-row">
         <${Select} label="Resource type" options=${Object.keys(OPERATIONS)} ...${field('type')} />
-        <${Input} label="Host" placeholder="An IP address or range, or all" ...${field('host')} />
+        <${Input} label="Host" placeholder="All hosts" ...${field('host')} />
       </div>
       ${!isCluster && html`
         <div class="field-row">

@@ -509,7 +509,7 @@ fn is_final_for_mirrors(effect: Effect, error: &AdminError) -> bool {
 }
 
 /// Returns true if the broker rejected the request before starting it, and will accept it later.
-fn is_postponed(error: &AdminError) -> bool {
+pub(super) fn is_postponed(error: &AdminError) -> bool {
     matches!(error.code, Some(ErrorCode::CoordinatorLoadInProgress | ErrorCode::ThrottlingQuotaExceeded))
 }
 

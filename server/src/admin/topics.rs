@@ -1,6 +1,7 @@
 //! Lists, creates, changes, trims and deletes topics.
 
 mod draft;
+mod removal;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,7 +12,6 @@ use serde::Serialize;
 use wire::protocol::messages::create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic};
 use wire::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
 use wire::protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
-use wire::protocol::messages::delete_topics::{DeleteTopicState, DeleteTopicsRequest};
 use wire::protocol::{ApiKey, Uuid};
 
 use self::draft::Draft;
@@ -425,22 +425,6 @@ impl AdminClient {
         if !validate_only {
             self.await_topic(name, |topic| topic.is_none_or(|it| it.partitions.len() >= *partitions as usize));
         }
-        Ok(())
-    }
-
-    /// Deletes a topic by its id, so that a newer topic of the same name is never deleted in its place.
-    pub(crate) fn delete_topic(&self, name: &str, id: Uuid) -> AdminResult<()> {
-        let topics = vec![DeleteTopicState { name: None, topic_id: id }];
-        let request = DeleteTopicsRequest { topics, topic_names: Vec::new(), timeout_ms: self.timeout_ms() };
-        let deleted = self.change(Target::Any, &request, 6..=6, |response| {
-            let result = response.responses.first().ok_or_else(omitted)?;
-            check_resource(ApiKey::DeleteTopics, name, result.error_code, result.error_message.as_deref())
-        });
-        deleted.map_err(|error| match error.kind {
-            ErrorKind::NotFound => AdminError { message: format!("Topic {name} has already been deleted."), ..error },
-            _ => error,
-        })?;
-        self.await_topic(name, |topic| topic.is_none_or(|it| it.id != id));
         Ok(())
     }
 

@@ -402,8 +402,8 @@ fn delete(client: &ClientArgs, mut names: Vec<String>, confirm: ConfirmArgs) -> 
     };
     if confirm.confirm(&format!("Delete {described}?{warning}"))? {
         let mut failures = Vec::new();
-        for (topic, records) in topics.iter().zip(records) {
-            match admin.delete_topic(&topic.name, topic.id) {
+        for ((topic, records), outcome) in topics.iter().zip(records).zip(admin.delete_topics(&topics)) {
+            match outcome {
                 Ok(()) => client.say(&format!("Deleted topic {} with {}.", topic.name, output::max_records(records))),
                 Err(error) => failures.push((&topic.name, error)),
             }

@@ -73,6 +73,24 @@ fn the_requests_of_a_command_do_not_grow_with_its_topics() {
         let records = [0, topics - 1].map(|at| &plan["changes"][at]["max_deleted_records"]);
         assert_eq!(records, [0, 1]);
     });
+    assert_same_requests(http, "delete", |name, topics| {
+        let deleted = cli.ok(&format!("topic delete {} --yes", names(name, topics).join(" ")));
+        assert_eq!(deleted.matches("Deleted topic").count(), topics);
+    });
+    assert!(cli.ok("topic list").starts_with("There are no topics"));
+}
+
+#[test]
+fn the_deletions_that_a_quota_postpones_are_sent_again() {
+    let folder = Folder::new("many-topics-quota");
+    let (broker, http) = start_with_metrics(&folder, &["--set", "controller.quota.window.num=2"]);
+    let cli = Cli::new(broker.address);
+    let topics = names("t", 3).join(" ");
+    cli.ok(&format!("topic create {topics} --partitions 10"));
+    cli.ok("quota set --default-client-id --mutations 6");
+    let requests = counted(http, "corelog_requests_total", || _ = cli.ok(&format!("topic delete {topics} --yes")));
+    assert!(requests["corelog_requests_total{api=\"DeleteTopics\"}"] > 1.0, "the quota has postponed nothing");
+    assert!(cli.ok("topic list").starts_with("There are no topics"));
 }
 
 #[test]

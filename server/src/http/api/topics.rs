@@ -286,8 +286,9 @@ pub(super) struct DeleteQuery {
 }
 
 pub(super) fn delete(call: &Call, query: DeleteQuery, (): ()) -> ApiResult<()> {
-    let TopicInfo { name, id, is_internal, .. } = call.admin().topic(call.name("topic"))?;
-    if is_internal {
+    let topic = call.admin().topic(call.name("topic"))?;
+    let TopicInfo { name, id, .. } = &topic;
+    if topic.is_internal {
         return Err(Problem::invalid(format!(
             "Topic {name} holds the state of the coordinators, and cannot be deleted"
         )));
@@ -295,5 +296,5 @@ pub(super) fn delete(call: &Call, query: DeleteQuery, (): ()) -> ApiResult<()> {
     if query.id.is_some_and(|expected| expected != id.to_string()) {
         return Err(AdminError::new(ErrorKind::Conflict, format!("Topic {name} has been created again since")).into());
     }
-    Ok(call.admin().delete_topic(&name, id)?)
+    Ok(call.admin().delete_topics(&[topic]).remove(0)?)
 }

@@ -102,8 +102,8 @@ impl<'a> BatchDecoder<'a> {
 
     /// Collects the records of `fetched` within `range` until the budget is spent, and advances `range`.
     ///
-    /// A producer's transactional batches are aborted from the first offset of one of its aborted transactions up to its
-    /// next abort marker (KIP-98). The broker lists aborted transactions only for a `read_committed` fetch.
+    /// A producer's transactional batches are aborted from the first offset of one of its aborted transactions up to
+    /// its next abort marker (KIP-98). The broker lists aborted transactions only for a `read_committed` fetch.
     ///
     /// # Errors
     /// If a batch is corrupt or does not fit into the memory. `range` then begins at that batch, or within it.

@@ -27,8 +27,8 @@ impl FromStr for JsonPath {
 }
 
 impl JsonPath {
-    /// Returns the field as text: a string without its quotes and escapes, and any other value as it is written. Returns
-    /// `None` if `document` is not JSON or has no such field.
+    /// Returns the field as text: a string without its quotes and escapes, and any other value as it is written.
+    /// Returns `None` if `document` is not JSON or has no such field.
     pub(crate) fn text_in(&self, document: &[u8]) -> Option<String> {
         let mut value = str::from_utf8(document).ok()?;
         for step in &self.0 {

@@ -133,7 +133,8 @@ impl AdminClient {
         self.topic_configs_on(Target::Any, topics, keys)
     }
 
-    /// Like [`AdminClient::topic_configs`], as each live broker has them. They differ where a broker has its own default.
+    /// Like [`AdminClient::topic_configs`], as each live broker has them. They differ where a broker has its own
+    /// default.
     pub(super) fn topic_configs_on_all(
         &self,
         topics: &[&str],

@@ -42,8 +42,6 @@ pub(crate) mod users;
 pub(crate) mod values;
 pub(crate) mod writer;
 
-pub(crate) use ::records;
-
 pub(crate) use self::client::{AdminClient, ConnectionPool, CoordinatorType, Target};
 pub(crate) use self::connection::Versions;
 pub(crate) use self::error::{AdminError, AdminResult, ErrorKind, check_error, check_resource, did_you_mean};

@@ -191,7 +191,8 @@ impl<'a> RecordReader<'a> {
         }
     }
 
-    /// Returns the offset at which a group begins in each of `partitions`, and the number of offsets that it skips there.
+    /// Returns the offset at which a group begins in each of `partitions`, and the number of offsets that it skips
+    /// there.
     ///
     /// A partition without a `committed` offset, or with one beyond its end, begins at the position in the reader's
     /// options. A partition that is newer than the reader begins at its start instead.

@@ -229,7 +229,8 @@ impl Group<'_> {
         Some(self.with_record_steps(finding, first, self.facts.is_stuck_after(self.still_ms(first))))
     }
 
-    /// Returns for how long `partition` has had unconsumed records and no commit, if it had none during the observation.
+    /// Returns for how long `partition` has had unconsumed records and no commit, if it had none during the
+    /// observation.
     fn still_ms(&self, partition: &GroupPartition) -> u64 {
         partition.idle_ms.min(partition.age_ms).unwrap_or(0).max(self.observed_ms())
     }

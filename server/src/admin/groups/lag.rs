@@ -100,8 +100,8 @@ impl AdminClient {
         Ok(group)
     }
 
-    /// Like [`AdminClient::measured_group`], with at least the first `limit` partitions after `after`, if there are that
-    /// many. Also returns the number of all partitions. The group's sums cover only the returned ones.
+    /// Like [`AdminClient::measured_group`], with at least the first `limit` partitions after `after`, if there are
+    /// that many. Also returns the number of all partitions. The group's sums cover only the returned ones.
     pub(crate) fn measured_group_part(
         &self,
         name: &str,

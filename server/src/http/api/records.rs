@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use records::{Record, RecordFilter, SearchScope};
 use regex_automata::meta::Regex;
 use regex_automata::util::syntax;
 use serde::{Deserialize, Serialize};
@@ -17,7 +18,6 @@ use crate::admin::clock::now;
 use crate::admin::groups::seek::UnderstoodTarget;
 use crate::admin::offsets::Position;
 use crate::admin::reader::{ReadOptions, RecordReader};
-use crate::admin::records::{Record, RecordFilter, SearchScope};
 use crate::admin::scan::{PageLimits, ScanCursor};
 use crate::admin::writer::RecordWriter;
 use crate::admin::{ErrorKind, values};

@@ -79,8 +79,8 @@ pub(crate) fn read_configs(path: &Path) -> Result<Configs, String> {
     properties::read(path).map_err(|reason| format!("Cannot use the client configuration: {reason}"))
 }
 
-/// Returns the entries of `bootstrap.servers` as `HOST:PORT`; none if the setting is missing or empty. Returns `None` if
-/// an entry is malformed.
+/// Returns the entries of `bootstrap.servers` as `HOST:PORT`; none if the setting is missing or empty. Returns `None`
+/// if an entry is malformed.
 pub fn bootstrap_servers(configs: &Configs) -> Option<Vec<String>> {
     let parse = |entry: &str| {
         // Kafka's clients ignore a prefix such as SASL_SSL://.

@@ -92,7 +92,7 @@ pub fn read_text(path: &Path) -> Result<String, String> {
     TextFormat::SETTINGS.read(path)
 }
 
-/// Reads a file that may be binary, such as a keystore. A file with a byte order mark is text, and is returned in UTF-8.
+/// Reads a file that may be binary, such as a keystore. A file with a byte order mark is text, and becomes UTF-8.
 ///
 /// # Errors
 /// As [`read_text`].

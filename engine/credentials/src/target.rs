@@ -77,9 +77,9 @@ fn variable(name: &str) -> Option<String> {
 impl ClusterFlags {
     /// Returns the selected cluster.
     ///
-    /// The address comes from `-b`, `--context`, `CORELOG_BOOTSTRAP`, the file of `--command-config`, `CORELOG_CONTEXT`,
-    /// the file of `CORELOG_COMMAND_CONFIG` or the current context, in this order. The credentials of a context go to
-    /// another address only if `--context` names it.
+    /// The address comes from `-b`, `--context`, `CORELOG_BOOTSTRAP`, the file of `--command-config`,
+    /// `CORELOG_CONTEXT`, the file of `CORELOG_COMMAND_CONFIG` or the current context, in this order. The credentials
+    /// of a context go to another address only if `--context` names it.
     ///
     /// # Errors
     /// If the context does not exist, or a file cannot be read or is invalid.

@@ -8,7 +8,7 @@ use crate::files::{numbered_lines, read_text};
 /// the spaces around a name or a password are dropped.
 ///
 /// # Errors
-/// If the file is unreadable, or a line could mean another user or password. A wrong guess could lock out the only user.
+/// If the file is unreadable, or a line could mean another user or password. A guess could lock out the only user.
 pub fn read(path: &Path) -> Result<Vec<(String, String)>, String> {
     let text = read_text(path)?;
     let mut users: Vec<(String, String)> = Vec::new();

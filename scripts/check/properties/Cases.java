@@ -14,8 +14,8 @@ import java.util.stream.Collectors;
 public class Cases {
     static final String[] PIECES = {
         "a", "b", "key", "u", "n", "=", "=", ":", " ", " ", "\t", "\f", "#", "!", "\"", "\n", "\n", "\r", "\r\n", "\\",
-        "\\\\", "\\\n", "\\\r\n", "\\\r", "\\ ", "\\=", "\\t", "\\u00e9", "\\u0020", "\\uD83D\\ude00", "\\ud83d", "\\u0",
-        "\n# C:\\users", "ß", "à", "Å", "€", "\u000b",
+        "\\\\", "\\\n", "\\\r\n", "\\\r", "\\ ", "\\=", "\\t", "\\u00e9", "\\u0020", "\\uD83D\\ude00", "\\ud83d",
+        "\\u0", "\n# C:\\users", "ß", "à", "Å", "€", "\u000b",
     };
 
     public static void main(String[] arguments) throws IOException {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::str::FromStr;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use serde::Serialize;
 use units::time::{self, Zone};
@@ -37,7 +37,7 @@ pub(crate) fn parse_positive_seconds(text: &str) -> Result<f64, String> {
 pub(crate) fn parse_time(text: &str) -> Result<u64, String> {
     let Ok(seconds) = text.trim().parse::<f64>() else {
         #[expect(clippy::disallowed_methods, reason = "the options are parsed before there is an Io")]
-        let now_ms = UNIX_EPOCH.elapsed().map_or(0, |since| since.as_millis() as i64);
+        let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as i64);
         return Ok(time::parse(text, &Zone::UTC, now_ms)? as u64);
     };
     if !(0.0..MAX_UNIX_SECONDS).contains(&seconds) {

@@ -58,7 +58,8 @@ fn offsets_are_previewed_moved_copied_and_deleted() {
     assert!(ages[0].as_u64().is_some_and(|ms| ms < 3_600_000) && ages[1] == 0, "timestamps must not count: {ages}");
 
     let preview = cli.ok("group seek billing --to +3 --topic t:0 --dry-run");
-    assert_eq!(words(&preview)[1], ["t", "0", "4", "7", "3", "skips", "3"]);
+    assert!(preview.starts_with("The new position is 3 offsets after the committed one.\n"), "{preview}");
+    assert_eq!(words(&preview)[2], ["t", "0", "4", "7", "3", "skips", "3"]);
     for (to, offset) in [("+0", 4), ("-3", 1), ("-3", 0), ("latest", 10), ("@6500", 7), ("earliest", 0), ("-1h", 10)] {
         assert_eq!(cli.json(&format!("group seek billing --to {to} --yes"))["changes"][0]["new"], offset, "{to}");
         assert_eq!(column(&cli, "billing", "committed"), json!([offset, 0]), "{to}");

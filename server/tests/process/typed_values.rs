@@ -31,7 +31,7 @@ fn node(test: &str) -> (Folder, Broker, Cli, Http) {
 fn produce_at(client: &mut Client, timestamp: i64) {
     let mut batch = BatchBuilder::new();
     batch.append(timestamp, None, Some(b"value"), &[]);
-    assert_eq!(client.produce_batch(batch.finish()).unwrap().0, 0);
+    assert_eq!(client.produce_batch(batch.finish()).expect("the broker responds").0, 0);
 }
 
 #[test]

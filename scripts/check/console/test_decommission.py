@@ -13,7 +13,7 @@ pytestmark = pytest.mark.ci
 
 def start_decommission(ui, throttle):
     ui.start("Decommission")
-    ui.fill({"Throttle in MiB/s": throttle})
+    ui.fill({"Throttle": throttle})
     expect(ui.button("Decommission")).to_be_disabled()
     ui.button("Preview").click()
     expect(ui.dialog.get_by_role("region", name="Preview")).to_contain_text(re.compile(r"Partitions to move\s*[1-9]"))
@@ -25,7 +25,7 @@ def cancel_decommission(ui):
     ui.api.call("POST", "/topics", {"name": "large", "partitions": 4, "replicas": 3})
     ui.produce("large", [{"value": os.urandom(500_000), "partition": number % 4} for number in range(80)])
     ui.open("/nodes/3")
-    start_decommission(ui, "0.01")
+    start_decommission(ui, "10KiB/s")
     operations = ui.main.get_by_role("region", name="Operations")
     expect(operations.get_by_role("progressbar")).to_be_visible()
     ui.view_in_both_themes("decommission")

@@ -46,10 +46,19 @@ fn is_old(facts: &Facts, partition: &GroupPartition) -> bool {
     has_backlog(partition) && partition.age_ms.is_none_or(|ms| u128::from(ms) >= facts.long_delay().as_millis())
 }
 
+/// Returns true if the members have never committed, although there are older records. They may have skipped those, or
+/// wait for their first fetch.
+fn is_starting(group: &GroupDescription) -> bool {
+    !group.members.is_empty() && group.not_started > 0 && group.partitions.iter().all(|it| it.committed.is_none())
+}
+
 /// Returns true if the diagnosis of `group` needs a second description.
 pub(super) fn needs_observation(facts: &Facts, group: &GroupDescription) -> bool {
     let is_suspect = |it: &GroupPartition| if group.members.is_empty() { has_backlog(it) } else { is_old(facts, it) };
-    is_rebalancing(group) || group.not_ready_reason.is_some() || group.partitions.iter().any(is_suspect)
+    is_rebalancing(group)
+        || group.not_ready_reason.is_some()
+        || is_starting(group)
+        || group.partitions.iter().any(is_suspect)
 }
 
 /// Returns the stable offsets after the group's position, if a finding may depend on whether they hold records.
@@ -187,7 +196,11 @@ impl Group<'_> {
         let members = self.current.members.iter().filter_map(|it| Some((&*it.id, (it, throttle_of(it)?))));
         let members = BTreeMap::from_iter(members);
         let member_of = |partition: &GroupPartition| members.get(partition.member.as_deref()?).copied();
-        let partitions = Vec::from_iter(behind.extract_if(.., |it| member_of(it).is_some()));
+        let mut partitions = Vec::from_iter(behind.extract_if(.., |it| member_of(it).is_some()));
+        if partitions.is_empty() && is_starting(self.current) {
+            partitions
+                .extend(self.current.partitions.iter().filter(|it| it.not_started > 0 && member_of(it).is_some()));
+        }
         let affected = BTreeMap::from_iter(partitions.iter().map(|it| (it.member.as_deref(), member_of(it))));
         let (member, Throttle { share, limits }) =
             affected.values().copied().flatten().max_by(|(_, one), (_, other)| one.share.total_cmp(&other.share))?;

@@ -13,12 +13,24 @@ use crate::staging::{Stage, single_broker};
 
 #[test]
 fn a_throttled_group_is_told_its_quota() {
-    let folder = Folder::new("explain-throttled");
+    assert_throttle_is_named("explain-throttled", 100, 100);
+}
+
+/// The first batch is far above the quota, so the member waits for its first poll.
+#[test]
+fn a_group_that_is_throttled_before_its_first_commit_is_told_its_quota() {
+    assert_throttle_is_named("explain-throttled-first", 1, 5_000);
+}
+
+fn assert_throttle_is_named(test: &str, batches: usize, records: usize) {
+    let folder = Folder::new(test);
     let broker = single_broker(&folder, &[]);
     let cli = &Cli::new(broker.address);
     let stage = Stage(broker.address);
     stage.create("orders", &[&[0]], &[]);
-    (0..100).for_each(|_| stage.produce("orders", 100));
+    (0..batches).for_each(|_| stage.produce("orders", records));
+    // The records must be older than the group, whose lag begins a second before it joins.
+    thread::sleep(Duration::from_secs(2));
     cli.ok("quota set --default-client-id --consume 4KiB/s");
     cli.ok("quota set --client-id other --consume 1MiB/s");
     let mut member = cli.command("topic consume orders -g billing").stdout(Stdio::null()).spawn().expect("it runs");

@@ -24,6 +24,17 @@ struct Entry {
     has_separator: bool,
 }
 
+impl Entry {
+    fn has_word_before_name(&self) -> bool {
+        // Java takes the comments of other formats for unknown settings, which has the intended effect.
+        let name = self.name.trim_start_matches(|c: char| !c.is_ascii());
+        let is_comment = ["//", ";", "--", "#"].into_iter().any(|start| name.starts_with(start));
+        let inner = self.value.split_once(['=', ':']).map(|(inner, _)| inner.trim_end());
+        let hides_name = |inner: &str| name == "export" || !name.contains('.') && is_dotted_name(inner);
+        !self.has_separator && !is_comment && inner.is_some_and(hides_name)
+    }
+}
+
 /// Reads the configuration file of a broker or a client.
 ///
 /// # Errors
@@ -42,23 +53,31 @@ pub fn parse(text: &str) -> Result<Configs, String> {
 }
 
 /// Like [`parse`], but refuses a line such as `export ssl.client.auth=required`. To Java, that line sets `export`.
+/// It also refuses a name with an invisible character, which would hide a setting in the same way.
 ///
 /// # Errors
 /// As [`parse`].
 pub fn parse_config(text: &str) -> Result<Configs, String> {
-    let hides_setting = |Entry { name, value, has_separator, .. }: &Entry| {
-        let is_dotted_name = |it: &str| {
-            it.contains('.') && it.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
-        };
-        let inner = value.split_once('=').map(|(inner, _)| inner.trim_end());
-        !has_separator && inner.is_some_and(|inner| name == "export" || !name.contains('.') && is_dotted_name(inner))
-    };
-    match entries(text)?.into_iter().find(hides_setting) {
-        Some(Entry { line, .. }) => {
-            Err(format!("line {line} has a word such as `export` before the name of its setting; expected NAME=VALUE"))
+    for entry in entries(text)? {
+        let line = entry.line;
+        if entry.has_word_before_name() {
+            return Err(format!(
+                "line {line} has a word such as `export` before the name of its setting; expected NAME=VALUE"
+            ));
         }
-        None => parse(text),
+        let visible = entry.name.trim_matches(|c: char| !c.is_ascii());
+        if visible != entry.name && is_dotted_name(visible) {
+            return Err(format!(
+                "line {line} has an invisible character beside the name of its setting, such as a byte order mark or a \
+                 no-break space; type the name again"
+            ));
+        }
     }
+    parse(text)
+}
+
+fn is_dotted_name(text: &str) -> bool {
+    text.contains('.') && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
 }
 
 /// Returns the number of the line on which each setting of a valid file begins.

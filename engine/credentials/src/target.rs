@@ -69,6 +69,12 @@ fn parse_address(text: &str) -> Result<String, String> {
     }
 }
 
+/// Returns true for `bootstrap.servers`, and for the names that other programs have for that setting.
+fn is_meant_as_address(name: &str) -> bool {
+    let letters = String::from_iter(name.chars().filter(char::is_ascii_alphabetic)).to_ascii_lowercase();
+    letters.contains("bootstrapserver") || letters.ends_with("brokerlist")
+}
+
 /// Returns an environment variable, unless it is empty.
 fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
@@ -117,9 +123,18 @@ impl ClusterFlags {
     }
 
     fn addresses_in(&self, file: &Path) -> Result<Vec<String>, String> {
-        client::bootstrap_servers(&self.named_file.read(file)?).ok_or_else(|| {
-            format!("bootstrap.servers in the file {} is invalid; expected HOST:PORT,HOST:PORT", file.display())
-        })
+        let configs = self.named_file.read(file)?;
+        let file = file.display();
+        let addresses = client::bootstrap_servers(&configs)
+            .ok_or_else(|| format!("bootstrap.servers in the file {file} is invalid; expected HOST:PORT,HOST:PORT"))?;
+        // The command would otherwise go to another cluster than the file means.
+        if addresses.is_empty() && configs.keys().any(|name| is_meant_as_address(name)) {
+            return Err(format!(
+                "The file {file} has an empty or misspelled address; write bootstrap.servers=HOST:PORT, or pass -b or \
+                 --context"
+            ));
+        }
+        Ok(addresses)
     }
 
     /// Returns the flags that were given, with their values, for a command that the operator may run next.

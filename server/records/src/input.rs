@@ -86,7 +86,7 @@ impl LineReader {
                 length if length as u64 == MAX_LINE_BYTES => return Err("it is longer than 256 MiB".to_owned()),
                 _ => {}
             }
-            let Some(content) = self.content_of(&line)? else { continue };
+            let Some(content) = self.content_of(&line, prepare.is_some())? else { continue };
             let mut record = self.options.parse(content)?;
             if let Some(prepare) = prepare {
                 record = prepare(record)?;
@@ -99,8 +99,8 @@ impl LineReader {
         Ok(true)
     }
 
-    /// Returns `line` without its end, or `None` if it has no record.
-    fn content_of<'l>(&self, mut line: &'l [u8]) -> Result<Option<&'l [u8]>, String> {
+    /// Returns `line` without its end, or `None` if it has no record. Lines for a schema are JSON in every format.
+    fn content_of<'l>(&self, mut line: &'l [u8], has_schema: bool) -> Result<Option<&'l [u8]>, String> {
         if matches!(self.options.format, LineFormat::Text { is_raw: true, .. }) {
             return Ok(Some(line.strip_suffix(b"\n").unwrap_or(line)));
         }
@@ -112,7 +112,7 @@ impl LineReader {
             }
             line = line.strip_prefix(UTF_8_MARK).unwrap_or(line);
         }
-        if line.is_empty() || is_json && line.trim_ascii().is_empty() {
+        if line.is_empty() || (is_json || has_schema) && line.trim_ascii().is_empty() {
             return Ok(None);
         }
         Ok(Some(line.strip_suffix(b"\r\n").or_else(|| line.strip_suffix(b"\n")).unwrap_or(line)))

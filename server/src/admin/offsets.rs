@@ -92,10 +92,11 @@ impl Position {
     }
 }
 
-/// Refuses an offset that is beyond all `ends`, and that is a recent Unix time in seconds or milliseconds.
+/// Refuses an offset that is beyond all `ends`, and that is a recent Unix time in any unit from seconds to nanoseconds.
 pub(super) fn check_not_a_time(offset: i64, mut ends: impl Iterator<Item = i64>) -> AdminResult<()> {
     let now_ms = wall_clock_ms();
-    let as_time = [offset.saturating_mul(1_000), offset].into_iter().find(|ms| ms.abs_diff(now_ms) <= YEAR_MS);
+    let as_time = [offset.saturating_mul(1_000), offset, offset / 1_000, offset / 1_000_000];
+    let as_time = as_time.into_iter().find(|ms| ms.abs_diff(now_ms) <= YEAR_MS);
     match as_time {
         Some(ms) if ends.all(|end| offset > end) => Err(AdminError::invalid(format!(
             "Offset {offset} is beyond the end of the log, and looks like a Unix time. For that time, write {} or @{ms}",

@@ -110,8 +110,8 @@ fn parse_name(entity_type: &str, text: &str) -> Result<String, String> {
 }
 
 fn check_not_wildcard(entity_type: &str, name: &str) -> Result<(), String> {
-    if ["*", "<default>"].contains(&name) {
-        return Err(format!("a quota's {entity_type} cannot be {name}; use --default-{entity_type}"));
+    if name.ends_with('*') || name == "<default>" {
+        return Err(format!("the {entity_type} {name:?} is no pattern; name one, or use --default-{entity_type}"));
     }
     Ok(())
 }

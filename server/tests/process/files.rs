@@ -42,7 +42,7 @@ fn the_address_in_a_client_file_beats_the_current_context() {
         cli.ok(&format!("topic create {name}"));
     }
     write_file(&folder, "staging", &format!("bootstrap.servers = PLAINTEXT://{},\n", staging.address));
-    write_file(&folder, "plain", "security.protocol=PLAINTEXT\nbootstrap.servers=\n");
+    write_file(&folder, "plain", "security.protocol=PLAINTEXT\n// bootstrap.servers=old:9092\n");
     let set = format!("corelog context set -b {}", prod.address);
     bash(&folder, &format!("{set} prod --use && {set} own --command-config staging")).expect_status(0);
 
@@ -66,6 +66,10 @@ fn the_address_in_a_client_file_beats_the_current_context() {
     }
     for (text, message) in [
         ("bootstrap.servers=staging", "bootstrap.servers in the file wrong is invalid"),
+        ("bootstrap.servers=", "empty or misspelled address"),
+        ("metadata.broker.list=staging:9092", "empty or misspelled address"),
+        ("BOOTSTRAP_SERVERS=staging:9092", "empty or misspelled address"),
+        ("# Staging\n\u{feff}bootstrap.servers=staging:9092", "line 2 has an invisible character"),
         ("\nexport bootstrap.servers=staging:9092", "line 2 has a word such as `export`"),
     ] {
         write_file(&folder, "wrong", text);
@@ -84,6 +88,8 @@ fn a_configuration_that_would_lose_a_setting_is_refused() {
         ("a.properties", &format!("export {authorizer}\nexport num.partitions=2"), "line 1 has a word"),
         ("a.properties", "num.partitions=2\nexport KAFKA_SUPER_USERS=User:a", "line 2 has a word"),
         ("a.properties", &format!("- {authorizer}"), "line 1 has a word"),
+        ("a.properties", &format!("- {}", authorizer.replace('=', ": ")), "line 1 has a word"),
+        ("a.properties", &format!("num.partitions=2\n\u{a0}{authorizer}"), "line 2 has an invisible character"),
         ("a.toml", &format!("\nexport {authorizer}"), "a.toml is invalid: line 2"),
         ("a.toml", "log.retention.ms = 1\n'log.retention.ms' = 2", "log.retention.ms two different values"),
         ("a.toml", "rack = 'a'\nbroker.rack = 'b'", "rack and broker.rack are one setting"),
@@ -99,7 +105,7 @@ fn a_configuration_that_would_lose_a_setting_is_refused() {
     }
     for (name, text) in [
         ("a.toml", "rack = 'a'\nbroker.rack = 'a'\nlog.retention.ms = 1\n'log.retention.ms' = '1'"),
-        ("A.PROPERTIES", "broker.rack=a"),
+        ("A.PROPERTIES", "broker.rack=a\n; num.partitions=3"),
         ("a.properties", "num.partitions=1\nnum.partitions=2\nlog.retention.ms=1\nlog.retention.hours=2\nplugin=a.b=c"),
     ] {
         write_file(&folder, name, text);

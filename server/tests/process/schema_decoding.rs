@@ -184,7 +184,7 @@ fn commands_know_the_schema_of_a_topic_and_a_pipe_gets_the_bytes() {
         node.cli.run_with_input(&format!("topic produce t {flags}"), input.as_bytes()).expect_status(0).stderr
     };
     let users = "{\"name\":\"a\"}\n{\"name\":\"b\"}\n";
-    assert_eq!(produce("--key k --value-schema t-value", users), "");
+    assert_eq!(produce("--key k --value-schema t-value", &users.replace('\n', "\r\n\r\n")), "");
     assert_eq!(produce("--dry-run --format json", &node.cli.ok("topic consume t --json")), "");
     await_some("the warning", || {
         (produce("--dry-run", users).matches("--value-schema t-value").count() == 1).then_some(())

@@ -97,7 +97,12 @@ fn records_without_a_timestamp_are_not_old() {
     assert_refused();
     produce(&cli, TOPIC, "new\n");
     assert_refused();
-    assert_eq!(client.consume().unwrap().len(), 4);
+    let mut mixed = BatchBuilder::new();
+    [1_000, -1].into_iter().for_each(|ms| _ = mixed.append(ms, None, Some(b"value"), &[]));
+    cli.ok(&format!("topic trim {TOPIC} --to latest --yes"));
+    assert_eq!(client.produce_batch(mixed.finish()).unwrap().0, 0);
+    assert_refused();
+    assert_eq!(cli.ok(&format!("topic consume {TOPIC}")), "value\nvalue\n");
 }
 
 #[test]

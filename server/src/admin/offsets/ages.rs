@@ -4,10 +4,12 @@
 //! records before a time must not take an unknown age for an old one.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
+use std::time::Duration;
 
+use records::{BatchDecoder, DecodeError, Fetched, RecordFilter};
 use wire::protocol::ApiKey;
 use wire::protocol::messages::fetch::{FetchPartition, FetchRequest, FetchTopic};
-use wire::record::batches;
 
 use super::{LogRanges, OffsetSpec};
 use crate::admin::client::{AdminClient, Target};
@@ -37,17 +39,6 @@ fn unknown_age(key: &TopicPartition, end: i64) -> AdminError {
         "Partition {key} has records without a timestamp before offset {end}, so their age is unknown. Give an offset \
          instead of a time"
     ))
-}
-
-/// Returns the timestamp of the last batch of records in `bytes` that begins before `end`.
-fn last_timestamp(bytes: &[u8], end: i64) -> Found {
-    let earlier = batches(bytes).flatten().filter(|it| it.base_offset() < end && !it.attributes().is_control());
-    match earlier.last() {
-        Some(batch) if batch.last_offset() < end => Found::Timestamp(batch.max_timestamp()),
-        Some(batch) => Found::Timestamp(batch.base_timestamp()),
-        None if batches(bytes).flatten().next().is_some() => Found::NoRecord,
-        None => Found::Nothing,
-    }
 }
 
 impl AdminClient {
@@ -90,6 +81,27 @@ impl AdminClient {
         undated.map_or(Ok(()), |(key, range)| Err(unknown_age(key, range.end)))
     }
 
+    /// Returns the timestamp of the last record of `fetched` within `range`.
+    fn last_timestamp(&self, fetched: Fetched, mut range: Range<i64>) -> AdminResult<Found> {
+        if fetched.batches.is_empty() {
+            return Ok(Found::Nothing);
+        }
+        let filter = RecordFilter::default();
+        let reserve = |bytes| self.reserve(bytes).map_err(|error| error.message);
+        let mut decoder = BatchDecoder::new(&filter, usize::MAX, &reserve);
+        let start = range.start;
+        decoder.decode(fetched, 0, &mut range).map_err(
+            |(DecodeError::Corrupt(it) | DecodeError::Overloaded(it))| {
+                AdminError::invalid(format!("Cannot read the age of the records from offset {start} on: {it}"))
+            },
+        )?;
+        if range.start == start && !range.is_empty() {
+            // The response has only the start of a batch.
+            return Ok(Found::Nothing);
+        }
+        Ok(decoder.records.last().and_then(|it| it.timestamp).map_or(Found::NoRecord, Found::Timestamp))
+    }
+
     fn read_before(
         &self,
         older: &LogRanges,
@@ -121,9 +133,9 @@ impl AdminClient {
                     for it in &topic.partitions {
                         let key = TopicPartition::new(&*topic.topic, it.partition_index);
                         let Some(result) = results.get_mut(&key) else { continue };
-                        let bytes = Vec::from_iter(it.records.iter().flat_map(|records| records.slices())).concat();
+                        let fetched = Fetched::new(it, false, Duration::ZERO);
                         let checked = check_resource(ApiKey::Fetch, &topic.topic, it.error_code, None);
-                        *result = checked.map(|()| last_timestamp(&bytes, older[&key].end));
+                        *result = checked.and_then(|()| self.last_timestamp(fetched, offsets[&key]..older[&key].end));
                     }
                 }
                 Ok(results)

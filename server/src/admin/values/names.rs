@@ -7,12 +7,15 @@ use engine_metadata::acls::Host;
 
 const USER_TYPE: &str = "User";
 const WILDCARD: &str = "*";
+const QUOTES: [char; 4] = ['"', '\'', '“', '”'];
+/// The characters of regular expressions and of lists in brackets. A subject's name can have `.` and `$`.
+const PATTERN_CHARACTERS: [char; 12] = ['*', '+', '?', '|', '^', '\\', '(', ')', '[', ']', '{', '}'];
 
 /// Parses a user such as `app`, `User:app` or `CN=app,OU=x` into its name. `*` stays as it is.
 ///
 /// After `User:`, a name may also have a form that is refused without it.
 pub(crate) fn user(text: &str) -> Result<String, String> {
-    let text = text.trim();
+    let text = trim(text);
     let typed = text.split_once(':');
     let explicit = typed.filter(|(kind, _)| kind.eq_ignore_ascii_case(USER_TYPE)).map(|(_, name)| name.trim_start());
     let name = explicit.unwrap_or(text);
@@ -20,12 +23,20 @@ pub(crate) fn user(text: &str) -> Result<String, String> {
     if name.is_empty() {
         return Err("the user's name is empty".to_owned());
     }
-    if name != WILDCARD && name.ends_with('*') && !is_distinguished {
+    if name != WILDCARD && (name.starts_with('*') || name.ends_with('*')) && !is_distinguished {
         return Err(format!("the user {name:?} is no pattern; name one user, or * for all users"));
     }
     if let Some((kind, _)) = name.split_once(':').filter(|(kind, _)| is_known_type(kind)) {
         return Err(format!("the user {name:?} begins with the type {kind}, but a client is known only by its name"));
     }
+    let has_type = |part: &str| part.split_once(':').is_some_and(|(kind, _)| is_known_type(kind.trim()));
+    if name.split([',', ';']).any(has_type) {
+        return Err(format!("{text:?} is a list of users; give each separately"));
+    }
+    if name.strip_prefix('/').is_some_and(begins_with_attribute) {
+        return Err(format!("the user {name:?} has OpenSSL's form; write its parts in reverse, as in CN=app,O=x"));
+    }
+    check_not_quoted(name)?;
     if explicit.is_none() {
         let literally = format!("For a user with exactly this name, write User:{name}");
         if let Some((kind, _)) = typed.filter(|(kind, _)| is_like_type(kind)) {
@@ -36,6 +47,18 @@ pub(crate) fn user(text: &str) -> Result<String, String> {
         }
     }
     Ok(if is_distinguished { without_spaces_between_attributes(name) } else { name.to_owned() })
+}
+
+/// Also removes the byte order mark with which text from a file can begin.
+fn trim(text: &str) -> &str {
+    text.trim_matches(|c: char| c.is_whitespace() || c == '\u{feff}')
+}
+
+fn check_not_quoted(name: &str) -> Result<(), String> {
+    if name.starts_with(QUOTES) && name.ends_with(QUOTES) {
+        return Err(format!("the name {name} has quotes around it"));
+    }
+    Ok(())
 }
 
 /// Like [`user`], but returns a principal such as `User:app`.
@@ -87,17 +110,17 @@ pub(crate) fn user_defect(name: &str) -> Option<String> {
 /// The characters of a topic's name are not checked, because the ACLs of topics also cover the subjects of schemas.
 pub(crate) fn resources(kind: &str, text: &str, is_prefix: bool) -> Result<Vec<String>, String> {
     let is_topic = kind == "topic";
-    let parse = |name: &str| match name.trim() {
+    let parse = |name: &str| match trim(name) {
         "" => Err(format!("a {kind} has an empty name")),
         WILDCARD if is_prefix => Err(format!("no {kind} has the prefix *; for all of them, use * as a literal name")),
         WILDCARD => Ok(WILDCARD.to_owned()),
-        name if name.ends_with('*') || is_topic && name.contains('*') => {
+        name if name.ends_with('*') || is_topic && name.contains(PATTERN_CHARACTERS) => {
             Err(format!("the {kind} {name:?} is no pattern; give the start of the names as a prefix, without *"))
         }
         name if is_topic && name.contains(|c: char| c.is_whitespace() || c == ';') => {
             Err(format!("{name:?} is no topic's name; separate several topics with commas"))
         }
-        name => Ok(name.to_owned()),
+        name => check_not_quoted(name).map(|()| name.to_owned()),
     };
     text.split(|c| is_topic && c == ',').map(parse).collect()
 }
@@ -142,7 +165,7 @@ mod tests {
     #[test]
     fn a_user_has_its_evident_name() {
         for (text, name) in [
-            ("app ", "app"),
+            ("\u{feff}app ", "app"),
             ("user:app", "app"),
             (" USER: app", "app"),
             ("User:*", "*"),
@@ -154,7 +177,10 @@ mod tests {
         ] {
             assert_eq!(user(text).as_deref(), Ok(name), "{text}");
         }
-        for text in ["", "User: ", "User:Group:x", "Team:x", "role:x", "a,b", "app-*"] {
+        for text in ["", "User: ", "User:Group:x", "Team:x", "role:x", "a,b", "app-*", "*app"] {
+            assert!(user(text).is_err(), "{text}");
+        }
+        for text in ["User:a,User:b", "User:CN=a; User:CN=b", "/O=x/CN=app", "\"app\""] {
             assert!(user(text).is_err(), "{text}");
         }
     }
@@ -167,6 +193,13 @@ mod tests {
             [("*", true), ("a*", false), ("a.*", true), ("*-a", false), ("a b", false), ("a,", true)]
         {
             assert!(resources("topic", text, is_prefix).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_topic_is_no_regular_expression() {
+        for text in ["[a,b]", "{a,b}", "a|b", "orders.+", "^orders", "'a'"] {
+            assert!(resources("topic", text, false).is_err(), "{text}");
         }
     }
 

@@ -111,7 +111,8 @@ pub(super) struct Start {
     /// Only plan the operation.
     dry_run: bool,
     /// The bytes per second at which each node sends and receives moving replicas, or 0 for no limit. The default is the
-    /// cluster's.
+    /// cluster's. Text needs a unit, as in `200MiB/s`.
+    #[cfg_attr(test, schemars(with = "Option<u64>", extend("type" = ["integer", "string", "null"])))]
     throttle: Option<Rate>,
 }
 
@@ -159,7 +160,8 @@ pub(super) struct SetReplicas {
     #[serde(default)]
     dry_run: bool,
     /// The bytes per second at which each node sends and receives moving replicas, or 0 for no limit. The default is the
-    /// cluster's.
+    /// cluster's. Text needs a unit, as in `200MiB/s`.
+    #[cfg_attr(test, schemars(with = "Option<u64>", extend("type" = ["integer", "string", "null"])))]
     throttle: Option<Rate>,
 }
 

@@ -18,7 +18,6 @@ pub(super) fn zone(name: Option<&str>) -> ApiResult<Zone> {
 
 /// Bytes per second, as a number or as text with a unit, such as `200MiB/s`.
 #[derive(Deserialize)]
-#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(untagged, expecting = "expected bytes per second, as a whole number or as text such as 200MiB/s")]
 pub(super) enum Rate {
     Number(u64),

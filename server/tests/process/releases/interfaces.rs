@@ -110,6 +110,7 @@ impl Comparison<'_> {
             "required" if !old.is_boolean() && !new.is_boolean() => {
                 require(if self.is_request { is_subset(new, old) } else { is_subset(old, new) })
             }
+            "type" if self.is_request && old.is_array() => require(is_subset(old, new)),
             "enum" | "oneOf" | "anyOf" if old.is_array() => self.compare_lists(old, new),
             _ => self.compare(old, new),
         }

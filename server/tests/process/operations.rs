@@ -145,6 +145,7 @@ fn status_reports_health_in_its_exit_status() {
     let (code, table) = cluster.status(0);
     assert!(code == Some(3) && table.contains("not healthy: no controller is active"), "{table}");
     assert!(table.contains("2 nodes are down"), "{table}");
+    assert!(table.lines().any(|line| line.contains("broker") && line.contains(",controller")), "{table}");
 }
 
 #[test]

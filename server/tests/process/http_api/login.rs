@@ -330,4 +330,7 @@ fn a_broker_responds_for_a_dedicated_controller() {
     let overview = await_some("health", || Some(broker.get("cluster").json()).filter(|it| it["healthy"] == true));
     assert_eq!(column(&overview["nodes"], "roles"), json!([["controller"], ["broker"]]));
     assert_eq!(overview["controller"], 0);
+    cluster.kill(0);
+    let overview = await_some("the outage", || Some(broker.get("cluster").json()).filter(|it| it["healthy"] == false));
+    assert_eq!(column(&overview["nodes"], "roles"), json!([["controller"], ["broker"]]));
 }

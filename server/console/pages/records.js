@@ -80,7 +80,7 @@ function progressText({ query, isTail }, { status, from, received, scanned, rema
   ].filter(Boolean).join(' · ');
 }
 
-/** Says which records the list and its export lack. */
+/** Says which records the list and its export omit. */
 function Omissions({ view: { query, isTail }, reader: { status, records, received, skipped } }) {
   const reason = isSearch(query)
     ? 'They were deleted before the search reached them.'
@@ -92,7 +92,7 @@ function Omissions({ view: { query, isTail }, reader: { status, records, receive
       <//>`}
     ${received > records.length && html`
       <${Notice} tone="warning">
-        <strong>The list and its export lack the first ${format.count(received - records.length, 'record')}.</strong>
+        <strong>The list and its export omit the first ${format.count(received - records.length, 'record')}.</strong>
         ${' '}The browser keeps only ${format.number(records.length)}. To save all, run the command above.
       <//>`}
     ${!isTail && isSearch(query) && ['more', 'stopped'].includes(status) && html`

@@ -22,6 +22,7 @@ mod properties;
 mod providers;
 mod settings;
 mod sizes;
+mod spellings;
 mod toml_file;
 mod validation;
 mod volumes;

@@ -93,7 +93,7 @@ function Omissions({ view: { query, isTail }, reader: { status, records, receive
     ${received > records.length && html`
       <${Notice} tone="warning">
         <strong>The list and its export omit the first ${format.count(received - records.length, 'record')}.</strong>
-        ${' '}The browser keeps only ${format.number(records.length)}. To save all, run the command above.
+        ${' '}The browser keeps only ${format.number(records.length)}. To save all, use corelog topic consume.
       <//>`}
     ${!isTail && isSearch(query) && ['more', 'stopped'].includes(status) && html`
       <${Notice}>

@@ -20,7 +20,7 @@ use credentials::properties;
 use engine::node::kafka_storage::FormatOptions;
 
 use self::bitnami::Bitnami;
-use super::kafka_aliases::{FLAG_SETTINGS, check_spellings};
+use super::spellings::{FLAG_SETTINGS, check_spellings};
 use super::volumes::{Mount, Volumes};
 use super::{DEFAULT_DATA_DIR, Serve, critical, format_options, listeners, names};
 

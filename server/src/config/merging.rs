@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use credentials::properties::parse_config;
 use engine_metadata::configs::broker_configs::is_secret;
 
-use super::kafka_aliases::check_spellings;
 use super::providers::{self, Providers};
+use super::spellings::check_spellings;
 use super::toml_file::read_toml;
 use super::validation::parse_switch;
 use super::{Serve, kraft, names, properties};

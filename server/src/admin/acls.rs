@@ -108,7 +108,7 @@ impl Acl {
         Ok(())
     }
 
-    /// See [`ListedAcl::defect`].
+    /// See [`ListedAcl::defect`]. An operation that the resource does not have is none, because it can imply Describe.
     pub(crate) fn defect(&self) -> Option<String> {
         let name_defect = || names::resource_defect(self.resource_type, &self.name, self.pattern == "prefixed");
         Defect::find(&self.principal, &self.host)
@@ -116,7 +116,6 @@ impl Acl {
             .or_else(|| names::host(&self.host, self.permission == "deny").err())
             .or_else(|| names::user_defect(self.principal.strip_prefix("User:")?))
             .or_else(name_defect)
-            .or_else(|| self.check_kind().err())
     }
 
     /// Returns the operations that mean something on a resource of `resource_type`.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser};
 use clap::{Args, Subcommand};
-use engine_metadata::acls::CLUSTER_NAME;
+use engine_metadata::acls::{CLUSTER_NAME, Defect};
 use serde_json::json;
 
 use super::args::{ConfirmArgs, Family};
@@ -89,35 +89,36 @@ impl Selection {
         self.operations.iter().any(|it| it.eq_ignore_ascii_case(operation))
     }
 
-    /// Returns those of `all` that have every field that is given. A name matches only itself, not a prefix or `*`.
-    fn select(&self, all: &BTreeSet<Acl>) -> Vec<Acl> {
+    /// Returns those of `acls` that have every field that is given. A name matches only itself, not a prefix or `*`.
+    fn select(&self, acls: impl IntoIterator<Item = Acl>) -> Vec<Acl> {
+        let mut acls = Vec::from_iter(acls);
+        acls.retain(|acl| self.operations.is_empty() || self.has_operation(acl.operation));
+        acls.retain(|acl| !self.deny || acl.permission == "deny");
         let principals = self.users.iter().flat_map(|text| {
             let exact = [text.clone(), format!("User:{text}")];
-            names::select(exact, names::principal(text), |it| all.iter().any(|acl| acl.principal == it))
+            names::select(exact, names::principal(text), |it| acls.iter().any(|acl| acl.principal == it))
         });
         let principals = BTreeSet::from_iter(principals);
+        acls.retain(|acl| self.users.is_empty() || principals.contains(&acl.principal));
+        if let Some(text) = &self.host {
+            let hosts =
+                names::select([text.clone()], names::host(text, true), |it| acls.iter().any(|acl| acl.host == it));
+            acls.retain(|acl| hosts.contains(&acl.host));
+        }
         let given = self.resources();
         let resources = given.iter().flat_map(|&(kind, text, pattern)| {
             let meant = names::resources(kind, text, pattern == "prefixed").unwrap_or_default();
-            let is_stored = |it: &str| all.iter().any(|acl| acl.resource_type == kind && acl.name == it);
+            let is_stored =
+                |it: &str| acls.iter().any(|acl| (acl.resource_type, &*acl.name, acl.pattern) == (kind, it, pattern));
             names::select([text.to_owned()], meant, is_stored).into_iter().map(move |name| (kind, name, pattern))
         });
         let resources = BTreeSet::from_iter(resources);
-        let hosts = self.host.as_ref().map(|text| {
-            names::select([text.clone()], names::host(text, true), |it| all.iter().any(|acl| acl.host == it))
-        });
-        let matches = |acl: &&Acl| {
-            let is_resource = match given.is_empty() {
-                true => !self.prefixed || acl.pattern == "prefixed",
-                false => resources.contains(&(acl.resource_type, acl.name.clone(), acl.pattern)),
-            };
-            is_resource
-                && (self.users.is_empty() || principals.contains(&acl.principal))
-                && (self.operations.is_empty() || self.has_operation(acl.operation))
-                && (!self.deny || acl.permission == "deny")
-                && hosts.as_ref().is_none_or(|hosts| hosts.contains(&acl.host))
-        };
-        all.iter().filter(matches).cloned().collect()
+        if given.is_empty() {
+            acls.retain(|acl| !self.prefixed || acl.pattern == "prefixed");
+        } else {
+            acls.retain(|acl| resources.contains(&(acl.resource_type, acl.name.clone(), acl.pattern)));
+        }
+        acls
     }
 
     fn acls(&self, producer: bool, consumer: bool) -> Result<Vec<Acl>, String> {
@@ -162,10 +163,9 @@ impl Selection {
 
 pub(super) fn run(Family { command, client }: Family<AclCommand>) -> Outcome {
     let admin = client.connect()?;
-    let matching = |selection: &Selection| admin.acls().map(|all| selection.select(&all));
     match command {
         AclCommand::List(selection) => {
-            let acls = matching(&selection)?;
+            let acls = selection.select(admin.acls()?);
             let listed = Vec::from_iter(acls.iter().cloned().map(ListedAcl::from));
             client.print(&listed, |_| if acls.is_empty() { "No ACL matches.".to_owned() } else { render(&acls) });
             warn_of_defects(&listed);
@@ -182,9 +182,9 @@ pub(super) fn run(Family { command, client }: Family<AclCommand>) -> Outcome {
             if selection == Selection::default() {
                 return Err(Failure::usage("Select the ACLs to delete, for example with --user or --topic"));
             }
-            let mut acls = matching(&selection)?;
             // Revoking access must never grant any.
-            acls.retain(|acl| selection.deny || acl.permission != "deny");
+            let eligible = admin.acls()?.into_iter().filter(|acl| selection.deny || acl.permission != "deny");
+            let acls = selection.select(eligible);
             if acls.is_empty() {
                 let hint = "see `corelog acl list`. A prefix needs --prefixed, and an ACL that denies needs --deny";
                 return Err(format!("No ACL matches; {hint}").into());
@@ -205,7 +205,9 @@ pub(super) fn run(Family { command, client }: Family<AclCommand>) -> Outcome {
 fn warn_of_defects(listed: &[ListedAcl]) {
     let defects = listed.iter().filter_map(|it| Some((&it.acl.principal, &it.acl.host, it.defect.as_ref()?)));
     for (principal, host, defect) in BTreeSet::from_iter(defects) {
-        note(&format!("Warning: the ACL for {principal:?} from {host:?} has no effect, because {defect}."));
+        // A group or a user can have any name, however unlikely.
+        let verdict = if Defect::find(principal, host).is_some() { "has no effect" } else { "looks mistyped" };
+        note(&format!("Warning: the ACL for {principal:?} from {host:?} {verdict}, because {defect}."));
     }
 }
 
@@ -214,7 +216,7 @@ pub(super) fn render(acls: &[Acl]) -> String {
     let mut rows = BTreeMap::<_, Vec<_>>::new();
     for it in acls {
         let key: [&str; 6] = [&it.principal, it.permission, it.resource_type, &it.name, it.pattern, &it.host];
-        let mark = if it.defect().is_some() { " (no effect)" } else { "" };
+        let mark = if it.defect().is_some() { " (mistyped?)" } else { "" };
         rows.entry(key).or_default().push(format!("{}{mark}", it.operation));
     }
     let rows = rows.into_iter().map(|(key, operations)| key.map(str::to_owned).into_iter().chain([list(operations)]));

@@ -166,7 +166,7 @@ pub(super) fn run(Family { command, client }: Family<QuotaCommand>) -> Outcome {
                 |quotas| if quotas.is_empty() { "No quota matches.".to_owned() } else { render(quotas) },
             );
             for defect in quotas.iter().filter_map(defect) {
-                note(&format!("Warning: a quota has no effect, because {defect}."));
+                note(&format!("Warning: a quota looks mistyped, because {defect}."));
             }
         }
         QuotaCommand::Set { entity, limits, dry_run } => {
@@ -215,7 +215,7 @@ fn render(quotas: &[Quota]) -> String {
             Some(name) => format!("{entity_type} {name}"),
             None => format!("default {entity_type}"),
         });
-        let mark = if defect(quota).is_some() { " (no effect)" } else { "" };
+        let mark = if defect(quota).is_some() { " (mistyped?)" } else { "" };
         let entity = parts.collect::<Vec<_>>().join(", ") + mark;
         quota.limits.iter().map(move |(key, value)| {
             let flag = LIMITS.iter().find(|(_, known)| known == key).map_or(key.as_str(), |(flag, _)| flag);

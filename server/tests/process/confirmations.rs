@@ -4,7 +4,10 @@ use std::collections::BTreeSet;
 
 use clap::{Command, CommandFactory};
 
+use crate::broker::await_some;
+use crate::cluster::Cluster;
 use crate::commands::{numbers, produce, single_node};
+use crate::staging::config_with_secret;
 
 /// The commands that can delete records or make a consumer skip some.
 const LOSING_RECORDS: &str = "topic alter, topic delete, topic trim, topic consume, apply, group seek, group copy, \
@@ -56,4 +59,21 @@ fn a_command_asks_only_if_it_loses_records_or_keys() {
     for words in ["topic alter plain -p 2", "topic alter empty -p 2", "group copy g new", "topic alter keyed -p 2 -y"] {
         cli.ok(words);
     }
+}
+
+#[test]
+fn the_default_of_a_stopped_replica_is_unknown() {
+    let mut cluster = Cluster::new(247, &[0]);
+    let config = config_with_secret(&cluster.folders[0]);
+    for number in 0..2 {
+        cluster.start(number, &["--config", &config]);
+        cluster.await_ready(number);
+    }
+    let cli = cluster.cli(0);
+    await_some("both brokers", || (cli.run("topic create t -r 2 -c retention.ms=1d").status == 0).then_some(()));
+    let warns = || cli.ok("topic alter t --unset retention.ms --dry-run").contains("can delete records");
+    await_some("the topic on both brokers", || (!warns()).then_some(()));
+    cluster.stop(1);
+    await_some("the stop of broker 1", || (cli.json("topic list")[0]["under_replicated"] == 1).then_some(()));
+    assert!(warns());
 }

@@ -178,7 +178,9 @@ fn a_stored_rule_without_an_effect_is_marked_and_deleted_alone() {
     let listed = http.get("acls").expect(200).json();
     let has_defect = listed["items"].as_array().unwrap().iter().map(|it| it["defect"].is_string());
     assert_eq!(Vec::from_iter(has_defect), [false, true, true]);
-    assert_eq!(["acl list", "quota list"].map(|words| cli.ok(words).matches("(no effect)").count()), [2, 1]);
+    assert_eq!(["acl list", "quota list"].map(|words| cli.ok(words).matches("(mistyped?)").count()), [2, 1]);
+    cli.ok("acl set --deny --user other --topic a,b --operation read");
+    assert!(cli.ok("acl delete --deny --user other --topic a,b --yes").contains("Deleted 2 ACLs"));
     cli.ok("acl delete --deny --topic a,b --yes");
     cli.ok("acl delete --deny --user user:app --yes");
     cli.ok("quota delete --user User:app --yes");

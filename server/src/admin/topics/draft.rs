@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use credentials::shell;
 
 use super::{ConfigChange, TopicChange, TopicSpec, replication_factor};
+use crate::admin::client::Target;
 use crate::admin::configs::{ConfigSource, Configs};
 use crate::admin::metadata::TopicInfo;
 use crate::admin::{AdminClient, AdminError, AdminResult, ErrorKind, deletions, did_you_mean};
@@ -98,6 +99,15 @@ impl<'a> Draft<'a> {
 }
 
 impl AdminClient {
+    /// Returns the brokers that tell which value a topic gets once its own is removed. Kafka omits defaults such as
+    /// `log.retention.hours`.
+    fn brokers_with_known_defaults(&self) -> BTreeSet<i32> {
+        match (self.versions(Target::Any), self.cluster()) {
+            (Ok(Some(_)), Ok(cluster)) => BTreeSet::from_iter(cluster.live_brokers()),
+            _ => BTreeSet::new(),
+        }
+    }
+
     /// Returns the changes of `drafts` with their effects on the records, in order.
     pub(super) fn assess_changes(&self, mut drafts: Vec<Draft<'_>>) -> Vec<TopicChange> {
         let doubtful = Vec::from_iter(drafts.iter().filter(|it| it.depends_on_broker()));
@@ -105,8 +115,13 @@ impl AdminClient {
         let keys = doubtful.iter().flat_map(|it| &it.change.configs).map(|it| it.name.as_str());
         let keys = Vec::from_iter(BTreeSet::from_iter(keys.chain([deletions::CLEANUP_POLICY])));
         let views = if names.is_empty() { Ok(Vec::new()) } else { self.topic_configs_on_all(&names, &keys) };
+        let informative = if names.is_empty() { BTreeSet::new() } else { self.brokers_with_known_defaults() };
         for draft in &mut drafts {
             let may_delete_on_any = || {
+                let mut replicas = draft.topic.partitions.iter().flat_map(|it| &it.replicas);
+                if draft.may_delete_with(draft.configs) && replicas.any(|id| !informative.contains(id)) {
+                    return true;
+                }
                 let Some(views) = views.as_ref().ok().filter(|views| !views.is_empty()) else { return true };
                 let mut configs = views.iter().map(|view| view.get(&draft.topic.name)?.as_ref().ok());
                 configs.any(|configs| configs.is_none_or(|configs| draft.may_delete_with(configs)))

@@ -54,6 +54,15 @@ fn data_dirs(mut given: Vec<PathBuf>, mut retired: Vec<PathBuf>) -> Result<Vec<P
         if given[..index].contains(dir) {
             return Err(format!("The data directory {} is given twice; list one directory per disk.", dir.display()));
         }
+        // As Windows-1252, these bytes name another directory, which may have the node's data.
+        if dir.to_string_lossy().contains(|c| ('\u{80}'..='\u{9f}').contains(&c)) {
+            return Err(format!(
+                "The data directory \"{}\" has a control character, because a .properties file without a byte order \
+                 mark is read as Latin-1. If the node has data, pass its present directory with --data-dir. Otherwise \
+                 save the file with a byte order mark, or choose a name in ASCII.",
+                dir.to_string_lossy().escape_debug()
+            ));
+        }
     }
     Ok(given)
 }

@@ -56,6 +56,7 @@ fn an_ambiguous_position_is_refused() {
         cli.fails(words, status, message);
     }
     http.get(&format!("groups/g/offsets/preview?to={seconds}")).expect_problem(400, &spelling);
+    http.get("groups/g/offsets/preview?to=+5").expect_problem(400, "%2B");
     assert_eq!(cli.json("group describe g")["partitions"][0]["lag"], 100);
     assert_eq!(cli.ok("topic consume t"), numbers(0..100));
     assert!(cli.ok("group seek g --yes --to 5,000").contains("offset 5,000"));

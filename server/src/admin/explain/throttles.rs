@@ -1,9 +1,10 @@
 //! Finds the consumers that quotas slow down, from two readings of the brokers' connections.
 //!
 //! A broker does not know the group of a connection. A member therefore counts as throttled if a connection with its
-//! client id and its IP address is, and if that connection mainly receives data.
+//! client id and its IP address is, and if that connection mainly receives data. If consumers of several users have
+//! that id and address, the member's user is unknown, and it does not count.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -28,10 +29,9 @@ pub(super) fn read_connections(admin: &AdminClient) -> AdminResult<ClusterStats>
 /// Returns the consumers that were throttled since the `earlier` reading, by client id and IP address.
 pub(super) fn since(admin: &AdminClient, earlier: &ClusterStats) -> AdminResult<BTreeMap<(String, String), Throttle>> {
     let mut clients = Activity::between(earlier, &read_connections(admin)?).clients;
-    clients.retain(|it| {
-        let connection = &it.client.connection;
-        it.throttled_share >= MIN_THROTTLED_SHARE && connection.response_bytes > connection.request_bytes
-    });
+    clients.retain(|it| it.client.connection.response_bytes > it.client.connection.request_bytes);
+    let shared = shared_by_users(clients.iter().map(|it| &it.client.connection));
+    clients.retain(|it| it.throttled_share >= MIN_THROTTLED_SHARE);
     if clients.is_empty() {
         return Ok(BTreeMap::new());
     }
@@ -40,11 +40,27 @@ pub(super) fn since(admin: &AdminClient, earlier: &ClusterStats) -> AdminResult<
     let quotas = admin.quotas().unwrap_or_default();
     let throttles = clients.into_iter().filter_map(|it| {
         let connection = it.client.connection;
-        let host = connection.address.parse::<SocketAddr>().ok()?.ip().to_canonical().to_string();
+        let member = member_key(&connection).filter(|key| !shared.contains(key))?;
         let throttle = Throttle { share: it.throttled_share, limits: limits_of(&quotas, &connection) };
-        Some(((connection.client_id, host), throttle))
+        Some((member, throttle))
     });
     Ok(throttles.collect())
+}
+
+/// Returns the client id and the IP address, by which a group's coordinator knows a member.
+fn member_key(connection: &ClientReport) -> Option<(String, String)> {
+    let host = connection.address.parse::<SocketAddr>().ok()?.ip().to_canonical().to_string();
+    Some((connection.client_id.clone(), host))
+}
+
+/// Returns the keys of [`member_key`] that the connections of more than one user have.
+fn shared_by_users<'a>(connections: impl Iterator<Item = &'a ClientReport>) -> BTreeSet<(String, String)> {
+    let mut users = BTreeMap::new();
+    let is_shared = |it: &'a ClientReport| {
+        let key = member_key(it)?;
+        (*users.entry(key.clone()).or_insert(&it.principal) != &it.principal).then_some(key)
+    };
+    connections.filter_map(is_shared).collect()
 }
 
 /// Describes the limits that apply to the fetches of `connection`. `quotas` is sorted by entity.
@@ -68,4 +84,21 @@ fn limits_of(quotas: &[Quota], connection: &ClientReport) -> Vec<String> {
     };
     let bytes = describe("consumer_byte_rate", |rate| format!("{}/s", size(rate as u64)));
     bytes.into_iter().chain(describe("request_percentage", |percent| percent.to_string())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_default_client_id_of_two_users_identifies_no_member() {
+        let connection = |(principal, address): (&str, &str)| ClientReport {
+            principal: principal.to_owned(),
+            address: address.to_owned(),
+            client_id: "rdkafka".to_owned(),
+            ..ClientReport::default()
+        };
+        let all = [("a", "10.0.0.1:1"), ("b", "10.0.0.1:2"), ("a", "10.0.0.2:1"), ("a", "10.0.0.2:2")].map(connection);
+        assert_eq!(shared_by_users(all.iter()), [("rdkafka".to_owned(), "10.0.0.1".to_owned())].into());
+    }
 }

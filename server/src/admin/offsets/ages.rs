@@ -43,7 +43,14 @@ fn unknown_age(key: &TopicPartition, end: i64) -> AdminError {
 
 impl AdminClient {
     /// Fails unless the last record in each range of `older` has a timestamp. Earlier records arrived before that one.
-    pub(in crate::admin) fn check_ages(&self, mut older: LogRanges) -> AdminResult<()> {
+    pub(in crate::admin) fn check_ages(&self, older: LogRanges) -> AdminResult<()> {
+        self.read_ages(older).map_err(|error| match error.kind {
+            ErrorKind::Timeout => error.and("A quota on consuming can also delay this check. An offset needs none"),
+            _ => error,
+        })
+    }
+
+    fn read_ages(&self, mut older: LogRanges) -> AdminResult<()> {
         older.retain(|_, range| !range.is_empty());
         let mut offsets = BTreeMap::from_iter(older.iter().map(|(key, range)| (key.clone(), range.end - 1)));
         let mut backoff = Backoff::new(self.timeout());

@@ -108,6 +108,10 @@ pub(super) struct SeekQuery {
 
 pub(super) fn preview(call: &Call, query: SeekQuery, (): ()) -> ApiResult<OffsetPlan> {
     let zone = parameters::zone(query.zone.as_deref())?;
+    // In a query, a space stands for `+`. Without its sign, a shift would be an offset.
+    if query.to.starts_with(' ') && units::parse_integer(&query.to).is_some_and(|number| number > 0) {
+        return Err(Problem::invalid("to is invalid: it begins with a space; in a URL, write the + of a shift as %2B"));
+    }
     let to = values::seek_target(&query.to, &zone).map_err(parameters::invalid("to"))?;
     let partitions = query.partitions.iter().flat_map(|list| list.split(',')).map(|index| index.trim().parse().ok());
     let partitions = partitions.collect::<Option<Vec<_>>>().filter(|it| it.is_empty() || query.topic.is_some());

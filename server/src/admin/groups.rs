@@ -169,7 +169,7 @@ fn as_optional_text<S: Serializer>(text: &Option<Arc<str>>, serializer: S) -> Re
 }
 
 impl GroupPartition {
-    fn id(&self) -> TopicPartition {
+    pub(crate) fn id(&self) -> TopicPartition {
         TopicPartition::new(&self.topic, self.partition)
     }
 }

@@ -64,7 +64,11 @@ struct CallerState {
 }
 
 /// The user, address and listener of a caller. ACLs and quotas can depend on nothing else.
-type CallerKey = (Option<String>, IpAddr, String);
+pub(crate) type CallerKey = (Option<String>, IpAddr, String);
+
+pub(crate) fn key_of(caller: &Caller) -> CallerKey {
+    (caller.user.clone(), caller.peer.ip(), caller.listener.clone())
+}
 
 /// The callers that have recently sent a request.
 pub(crate) struct Callers {
@@ -112,12 +116,11 @@ impl Callers {
         if states.len() >= MAX_CALLERS {
             states.retain(|_, (state, _)| Arc::strong_count(state) > 1);
         }
-        let (state, used) =
-            states.entry((caller.user.clone(), caller.peer.ip(), caller.listener.clone())).or_insert_with(|| {
-                let connector = CallerConnector { node: self.node.clone(), caller };
-                let connections = ConnectionPool::new(vec![self.node.address()], connector);
-                (Arc::new(CallerState { connections, limits: limits(2) }), now())
-            });
+        let (state, used) = states.entry(key_of(&caller)).or_insert_with(|| {
+            let connector = CallerConnector { node: self.node.clone(), caller };
+            let connections = ConnectionPool::new(vec![self.node.address()], connector);
+            (Arc::new(CallerState { connections, limits: limits(2) }), now())
+        });
         *used = now();
         state.clone()
     }

@@ -10,6 +10,7 @@ use crate::cli::Cli;
 use crate::commands::produce;
 use crate::http_api::client::Http;
 use crate::metrics::{scrape, start_with_metrics};
+use crate::staging::{OPEN_BY_DEFAULT, WITH_ACLS};
 
 /// More than the slack of [`assert_same_requests`], and few enough for the smallest broker.
 const MANY: usize = 40;
@@ -122,4 +123,25 @@ fn a_page_of_offsets_is_measured_alone() {
     for limit in [7, 60, 500] {
         assert_eq!(positions(&http.all_pages(&format!("groups/many/offsets?limit={limit}"))), whole);
     }
+}
+
+#[test]
+fn the_pages_of_a_list_do_not_each_read_the_whole_list() {
+    let folder = Folder::new("many-topics-acls");
+    let (broker, address) = start_with_metrics(&folder, &[WITH_ACLS, OPEN_BY_DEFAULT].concat());
+    let http = Http::new(address);
+    let topics = names("t", MANY);
+    Cli::new(broker.address).ok(&format!("acl set --user app --operation read --topic {}", topics.join(",")));
+    let mut listed = Value::Null;
+    let requests = counted(address, "corelog_requests_total", || listed = http.all_pages("acls?limit=1"));
+    assert_eq!(listed, http.get("acls").expect(200).json()["items"]);
+    // On a slow machine, the kept rest expires a few times.
+    assert!(requests["corelog_requests_total{api=\"DescribeAcls\"}"] < MANY as f64 / 2.0, "{requests:?}");
+
+    let first = http.get("acls?limit=1").expect(200).json();
+    let deleted = listed[1]["name"].as_str().unwrap();
+    let rule = format!("principal=User:app&resource_type=topic&operation=read&name={deleted}");
+    http.send("DELETE", &format!("acls?{rule}"), Value::Null).expect(204);
+    let second = http.get(&format!("acls?limit=1&cursor={}", first["next_cursor"].as_str().unwrap()));
+    assert_eq!(second.expect(200).json()["items"][0], listed[2]);
 }

@@ -16,10 +16,12 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::advertised::AdvertisedAddresses;
 use super::decoding::{CallerSchemas, Decoders};
+use super::listings::Listings;
 use crate::admin::clock::{now, sleep};
 use crate::admin::decoding::RecordDecoder;
 use crate::admin::writer::IdleProducers;
 use crate::admin::{AdminClient, AdminError, ErrorKind};
+use crate::gateway::callers::{CallerKey, key_of};
 use crate::gateway::login::{Grant, HttpPeer, Logins};
 use crate::gateway::sessions::{SessionKey, Sessions};
 use crate::http::body::{CONTENT_TYPE_EVENTS, retaining, to_json};
@@ -39,6 +41,7 @@ pub(super) struct Access {
     pub is_read_only: bool,
     pub registry: Arc<Registry>,
     pub decoders: Decoders,
+    pub listings: Listings,
 }
 
 /// One request.
@@ -53,6 +56,7 @@ pub(super) struct Call {
     pub memory: RequestMemory,
     pub is_change: bool,
     pub search_bytes_per_s: f64,
+    pub path: String,
     /// The decoded parameters of the path, by name.
     pub parameters: Vec<(String, String)>,
     pub query: String,
@@ -68,6 +72,11 @@ pub(super) struct Call {
 impl Call {
     pub(super) fn admin(&self) -> &AdminClient {
         self.admin.as_ref().expect("a public endpoint does not use the admin client")
+    }
+
+    pub(super) fn caller_key(&self) -> CallerKey {
+        let grant = self.grant.as_ref().expect("a public endpoint has no caller");
+        key_of(&self.access.logins.caller(grant, &self.peer))
     }
 
     /// Returns the schemas that the caller may read.

@@ -8,6 +8,7 @@ use serde::Deserialize;
 
 use super::call::Call;
 use super::endpoint::NoQuery;
+use super::listings;
 use super::paging::{Limit, Page, PageQuery, SearchQuery};
 use super::topics::{Config, configs_of};
 use crate::admin::configs::ConfigResource;
@@ -115,9 +116,12 @@ pub(super) fn clients(call: &Call, query: ClientQuery, (): ()) -> ApiResult<Page
 }
 
 pub(super) fn transactions(call: &Call, query: SearchQuery, (): ()) -> ApiResult<Page<Transaction>> {
-    let mut list = call.admin().transactions(false)?;
-    list.transactions.retain(|it| query.matches(&[&it.transactional_id]));
-    Ok(Page { warnings: list.warnings, ..query.page().select(list.transactions, |it| it.transactional_id.clone())? })
+    let id = |it: &Transaction| it.transactional_id.clone();
+    listings::page(call, &query.page(), id, |_, _| {
+        let mut list = call.admin().transactions(false)?;
+        list.transactions.retain(|it| query.matches(&[&it.transactional_id]));
+        Ok(Page::whole(list.transactions, list.warnings))
+    })
 }
 
 pub(super) fn events(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<Event>> {

@@ -7,18 +7,20 @@ use serde::{Deserialize, Serialize};
 
 use super::call::Call;
 use super::endpoint::NoQuery;
-use super::paging::{Limit, Page, PageQuery, SearchQuery, decode_cursor};
-use super::parameters;
+use super::paging::{Limit, Page, PageQuery, SearchQuery};
+use super::{listings, parameters};
 use crate::admin::groups::seek::{OffsetPlan, TopicSelection};
 use crate::admin::groups::{GroupMember, GroupPartition, GroupSummary, LagTrend};
 use crate::admin::{TopicPartition, values};
 use crate::http::problem::{ApiResult, Problem};
 
 pub(super) fn list(call: &Call, query: SearchQuery, (): ()) -> ApiResult<Page<GroupSummary>> {
-    let (mut names, warnings) = call.admin().find_group_names()?;
-    names.retain(|name| query.matches(&[name]));
-    let page = query.page().select(names, String::clone)?;
-    let list = call.admin().summarize_groups(&page.items, warnings)?;
+    let mut page = listings::page(call, &query.page(), String::clone, |_, _| {
+        let (mut names, warnings) = call.admin().find_group_names()?;
+        names.retain(|name| query.matches(&[name]));
+        Ok(Page::whole(names, warnings))
+    })?;
+    let list = call.admin().summarize_groups(&page.items, std::mem::take(&mut page.warnings))?;
     Ok(page.with_items(list.groups, list.warnings))
 }
 
@@ -73,18 +75,19 @@ pub(super) fn delete(call: &Call, _: NoQuery, (): ()) -> ApiResult<()> {
 }
 
 pub(super) fn members(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<GroupMember>> {
-    let mut members = call.admin().existing_group(call.name("group"))?.members;
-    members.sort_by(|one, other| one.id.cmp(&other.id));
-    query.select(members, |member| member.id.to_string())
+    let id = |member: &GroupMember| member.id.to_string();
+    listings::page(call, &query, id, |_, _| {
+        let mut members = call.admin().existing_group(call.name("group"))?.members;
+        members.sort_by(|one, other| one.id.cmp(&other.id));
+        Ok(Page::whole(members, Vec::new()))
+    })
 }
 
 pub(super) fn offsets(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<GroupPartition>> {
-    let after = decode_cursor::<TopicPartition>(query.cursor.as_deref())?;
-    // One more partition shows whether there is another page.
-    let (group, total) = call.admin().measured_group_part(call.name("group"), after.as_ref(), query.limit.0 + 1)?;
-    let mut page = Page { total, ..query.select(group.partitions, |it| TopicPartition::new(&it.topic, it.partition))? };
-    let partitions = std::mem::take(&mut page.items);
-    Ok(page.with_items(partitions, group.error))
+    listings::page(call, &query, GroupPartition::id, |after, wanted| {
+        let (group, total) = call.admin().measured_group_part(call.name("group"), after, wanted)?;
+        Ok(Page { total, ..Page::whole(group.partitions, Vec::from_iter(group.error)) })
+    })
 }
 
 pub(super) fn history(call: &Call, _: NoQuery, (): ()) -> ApiResult<Page<LagPoint>> {

@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 
 use super::call::Call;
 use super::endpoint::NoQuery;
-use super::paging::{Limit, Page, PageQuery, SearchQuery, decode_cursor};
+use super::listings;
+use super::paging::{Limit, Page, PageQuery, SearchQuery};
 use crate::http::problem::ApiResult;
 
 /// The silence of a source, in milliseconds, after which its last known ends are out of date. It covers three rounds.
@@ -199,18 +200,23 @@ impl MirrorTopic {
 }
 
 pub(super) fn topics(call: &Call, query: SearchQuery, (): ()) -> ApiResult<Page<MirrorTopic>> {
-    // The total of a search needs all topics.
-    let is_search = !query.search.is_empty();
-    let cursor = decode_cursor::<String>(query.cursor.as_deref())?;
-    let (status, mut topics) = if is_search {
-        call.admin().mirror_with_topics(call.name("mirror"))?
-    } else {
-        let after = cursor.as_deref().map(|name| (name, i32::MAX));
-        call.admin().mirror_with_some_topics(call.name("mirror"), after, query.limit.0)?
-    };
-    let is_lag_known = status.source_silent_ms < MAX_SILENCE_MS;
-    topics.retain(|it| query.matches(&[&it.name]));
-    let topics = topics.into_iter().map(|it| MirrorTopic::new(it, is_lag_known));
-    let page = query.page().select(topics.collect(), |it| it.name.clone())?;
-    Ok(if is_search { page } else { Page { total: status.topics + status.ignored_topics, ..page } })
+    let name = |it: &MirrorTopic| it.name.clone();
+    listings::page(call, &query.page(), name, |after, wanted| {
+        // The total of a search needs all topics.
+        let is_search = !query.search.is_empty();
+        let (status, mut topics) = if is_search {
+            call.admin().mirror_with_topics(call.name("mirror"))?
+        } else {
+            let after = after.map(|name| (name.as_str(), i32::MAX));
+            let (status, mut topics) = call.admin().mirror_with_some_topics(call.name("mirror"), after, wanted)?;
+            // A later topic may have only its first partitions.
+            topics.truncate(wanted);
+            (status, topics)
+        };
+        let is_lag_known = status.source_silent_ms < MAX_SILENCE_MS;
+        topics.retain(|it| query.matches(&[&it.name]));
+        let total = if is_search { topics.len() } else { status.topics + status.ignored_topics };
+        let topics = topics.into_iter().map(|it| MirrorTopic::new(it, is_lag_known));
+        Ok(Page { total, ..Page::whole(topics.collect(), Vec::new()) })
+    })
 }

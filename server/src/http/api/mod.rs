@@ -13,6 +13,7 @@ mod decoding;
 mod endpoint;
 mod endpoints;
 mod groups;
+mod listings;
 mod mirrors;
 #[cfg(test)]
 mod openapi;

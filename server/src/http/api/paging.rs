@@ -87,8 +87,8 @@ impl SearchQuery {
         search.is_empty() || names.iter().any(|name| name.to_lowercase().contains(&search))
     }
 
-    pub(super) fn page(self) -> PageQuery {
-        PageQuery { cursor: self.cursor, limit: self.limit }
+    pub(super) fn page(&self) -> PageQuery {
+        PageQuery { cursor: self.cursor.clone(), limit: self.limit }
     }
 }
 

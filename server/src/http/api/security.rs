@@ -5,7 +5,7 @@ use serde::Deserialize;
 use super::call::Call;
 use super::endpoint::NoQuery;
 use super::paging::{Page, PageQuery, SearchQuery};
-use super::parameters;
+use super::{listings, parameters};
 use crate::admin::acls::{Acl, ListedAcl, OPERATIONS, PERMISSIONS, RESOURCE_TYPES};
 use crate::admin::quotas::Quota;
 use crate::admin::users::{MECHANISMS, User};
@@ -18,10 +18,13 @@ const MAX_PASSWORD_BYTES: usize = 1 << 10;
 const CLUSTER_NAME: &str = "kafka-cluster";
 
 pub(super) fn acls(call: &Call, query: SearchQuery, (): ()) -> ApiResult<Page<ListedAcl>> {
-    let acls = call.admin().acls()?.into_iter().filter(|acl| query.matches(&[&acl.principal, &acl.name])).collect();
-    let mut page = query.page().select(acls, |acl: &Acl| {
+    let key = |acl: &Acl| {
         [&*acl.principal, acl.resource_type, &acl.name, acl.pattern, acl.operation, acl.permission, &acl.host]
             .map(str::to_owned)
+    };
+    let mut page = listings::page(call, &query.page(), key, |_, _| {
+        let acls = call.admin().acls()?.into_iter().filter(|acl| query.matches(&[&acl.principal, &acl.name]));
+        Ok(Page::whole(acls.collect(), Vec::new()))
     })?;
     let listed = std::mem::take(&mut page.items).into_iter().map(ListedAcl::from);
     Ok(page.with_items(listed.collect(), []))
@@ -97,8 +100,11 @@ pub(super) fn delete_acl(call: &Call, acl: AclFields, (): ()) -> ApiResult<()> {
 }
 
 pub(super) fn users(call: &Call, query: SearchQuery, (): ()) -> ApiResult<Page<User>> {
-    let users = call.admin().users()?.into_iter().filter(|user| query.matches(&[&user.name])).collect();
-    query.page().select(users, |user: &User| user.name.clone())
+    let name = |user: &User| user.name.clone();
+    listings::page(call, &query.page(), name, |_, _| {
+        let users = call.admin().users()?.into_iter().filter(|user| query.matches(&[&user.name]));
+        Ok(Page::whole(users.collect(), Vec::new()))
+    })
 }
 
 #[derive(Deserialize)]
@@ -134,5 +140,6 @@ pub(super) fn delete_user(call: &Call, _: NoQuery, (): ()) -> ApiResult<()> {
 }
 
 pub(super) fn quotas(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<Quota>> {
-    query.select(call.admin().quotas()?, |quota| quota.entity.clone())
+    let entity = |quota: &Quota| quota.entity.clone();
+    listings::page(call, &query, entity, |_, _| Ok(Page::whole(call.admin().quotas()?, Vec::new())))
 }

@@ -28,6 +28,7 @@ use super::call::{Access, CONTENT_TYPE_JSON, Call};
 use super::decoding::Decoders;
 use super::endpoint::{Effect, Endpoint};
 use super::endpoints;
+use super::listings::Listings;
 use super::session::{login_problem, login_required};
 use crate::admin::clock::now;
 use crate::admin::{AdminClient, AdminError, ErrorKind};
@@ -97,6 +98,7 @@ impl Api {
             is_read_only,
             registry,
             decoders: Decoders::new(node.config.shared.http_memory.clone(), console.external_registry.clone()),
+            listings: Listings::new(node.config.shared.http_memory.clone()),
         });
         let (callers, logins) = (Callers::new(node.clone()), Arc::new(Semaphore::new(MAX_LOGINS)));
         let api = Arc::new(Api { node, console, access, callers, logins, verified: VerifiedSecrets::default() });
@@ -106,6 +108,7 @@ impl Api {
                 sleep(CLEANUP_INTERVAL).await;
                 cleaned.callers.close_idle();
                 cleaned.access.decoders.remove_expired();
+                cleaned.access.listings.remove_expired();
                 cleaned.verified.remove_expired(now());
                 cleaned.access.sessions.close_expired(now());
             }
@@ -171,6 +174,9 @@ impl Api {
             }
             None => (None, (None, Some(self.login_permit().await?))),
         };
+        if endpoint.effect == Effect::Change {
+            self.access.listings.clear();
+        }
         let (responder, response) = oneshot::channel();
         let call = Call {
             access: self.access.clone(),
@@ -181,6 +187,7 @@ impl Api {
             memory: RequestMemory::new(memory),
             search_bytes_per_s: self.node.search_bytes_per_s(),
             is_change: endpoint.effect == Effect::Change,
+            path: head.uri.path().to_owned(),
             parameters: parameters.iter().map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
             query: head.uri.query().unwrap_or_default().to_owned(),
             body,

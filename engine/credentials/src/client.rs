@@ -82,19 +82,21 @@ pub(crate) fn read_configs(path: &Path) -> Result<Configs, String> {
 /// Returns the entries of `bootstrap.servers` as `HOST:PORT`; none if the setting is missing or empty. Returns `None`
 /// if an entry is malformed.
 pub fn bootstrap_servers(configs: &Configs) -> Option<Vec<String>> {
-    let parse = |entry: &str| {
-        // Kafka's clients ignore a prefix such as SASL_SSL://.
-        let address = entry.split_once("://").map_or(entry, |(_, address)| address);
-        // Errors name the host, so it must not be USER:PASSWORD@HOST, or the rest of a line that has been continued.
-        let is_legal = |c: char| c.is_ascii_alphanumeric() || "-._:%[]".contains(c);
-        (is_address(address) && address.chars().all(is_legal)).then(|| address.to_owned())
-    };
     let list = configs.get("bootstrap.servers").map_or("", String::as_str);
-    list.split(',').map(str::trim).filter(|entry| !entry.is_empty()).map(parse).collect()
+    list.split(',').filter(|entry| !entry.trim().is_empty()).map(parse_address).collect()
+}
+
+/// Returns `text` as `HOST:PORT`, or `None` if it is malformed.
+pub(crate) fn parse_address(text: &str) -> Option<String> {
+    // Kafka's clients ignore a prefix such as SASL_SSL://.
+    let address = text.split_once("://").map_or(text, |(_, address)| address).trim();
+    // Errors name the host, so it must not be USER:PASSWORD@HOST, or the rest of a line that has been continued.
+    let is_legal = |c: char| c.is_ascii_alphanumeric() || "-._:%[]".contains(c);
+    (is_address(address) && address.chars().all(is_legal)).then(|| address.to_owned())
 }
 
 /// Returns true if `text` has the form `HOST:PORT`.
-pub(crate) fn is_address(text: &str) -> bool {
+fn is_address(text: &str) -> bool {
     text.rsplit_once(':').is_some_and(|(host, port)| {
         !host.trim_matches(['[', ']']).is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
     })

@@ -28,8 +28,10 @@ impl Entry {
     fn has_word_before_name(&self) -> bool {
         // Java takes the comments of other formats for unknown settings, which has the intended effect.
         let name = self.name.trim_start_matches(|c: char| !c.is_ascii());
-        let is_comment = ["//", ";", "--", "#"].into_iter().any(|start| name.starts_with(start));
-        let inner = self.value.split_once(['=', ':']).map(|(inner, _)| inner.trim_end());
+        let is_comment = name.starts_with(['/', ';', '#']) || ["--", "REM"].contains(&name);
+        // An item of a list in YAML has a colon.
+        let separators: &[char] = if name == "-" { &['=', ':'] } else { &['='] };
+        let inner = self.value.split_once(separators).map(|(inner, _)| inner.trim_end());
         let hides_name = |inner: &str| name == "export" || !name.contains('.') && is_dotted_name(inner);
         !self.has_separator && !is_comment && inner.is_some_and(hides_name)
     }

@@ -63,16 +63,15 @@ impl fmt::Debug for CachedConfigs {
 }
 
 fn parse_address(text: &str) -> Result<String, String> {
-    match client::is_address(text.trim()) {
-        true => Ok(text.trim().to_owned()),
-        false => Err(format!("expected HOST:PORT, such as {DEFAULT_BOOTSTRAP}")),
-    }
+    client::parse_address(text).ok_or_else(|| format!("expected HOST:PORT, such as {DEFAULT_BOOTSTRAP}"))
 }
 
 /// Returns true for `bootstrap.servers`, and for the names that other programs have for that setting.
 fn is_meant_as_address(name: &str) -> bool {
     let letters = String::from_iter(name.chars().filter(char::is_ascii_alphabetic)).to_ascii_lowercase();
-    letters.contains("bootstrapserver") || letters.ends_with("brokerlist")
+    let unprefixed = letters.trim_start_matches("spring").trim_start_matches("kafka").trim_start_matches("metadata");
+    let is_comment = name.starts_with(['/', ';']);
+    !is_comment && ["bootstrapservers", "bootstrapserver", "brokerlist"].contains(&unprefixed)
 }
 
 /// Returns an environment variable, unless it is empty.
@@ -96,7 +95,9 @@ impl ClusterFlags {
         if bootstrap.is_empty() && self.context.is_none() {
             let list = variable("CORELOG_BOOTSTRAP").or_else(|| variable("CORELOG_BOOTSTRAP_SERVER"));
             bootstrap = match (list, &self.command_config, &file_in_environment) {
-                (Some(list), ..) => list.split(',').map(|address| address.trim().to_owned()).collect(),
+                (Some(list), ..) => {
+                    list.split(',').map(|it| client::parse_address(it).unwrap_or(it.to_owned())).collect()
+                }
                 (None, Some(file), _) => self.addresses_in(file)?,
                 (None, None, Some(file)) if context_in_environment.is_none() => self.addresses_in(file)?,
                 (None, None, _) => Vec::new(),

@@ -68,7 +68,9 @@ fn parse_calendar(text: &str, zone: &Zone) -> Result<i64, String> {
     // Logs and other programs write a space before the offset, or UTC in its place.
     let (text, zone) = text.strip_suffix("UTC").map_or((text, zone.clone()), |rest| (rest.trim_end(), Zone::UTC));
     let joined = text.replace(" +", "+").replace(" -", "-");
-    let invalid = |error| if looks_like_time(text) { format!("{error}; {EXPECTED}") } else { EXPECTED.to_owned() };
+    let invalid = |error: jiff::Error| {
+        if error.is_range() { format!("{text} is no existing day or time; {EXPECTED}") } else { EXPECTED.to_owned() }
+    };
     let pieces = Pieces::parse(&joined).map_err(invalid)?;
     let local = pieces.date().to_datetime(pieces.time().unwrap_or(Time::midnight()));
     let zone = match pieces.to_numeric_offset() {

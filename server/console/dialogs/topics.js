@@ -84,7 +84,7 @@ function ChangeDialog({ name, body, ...dialog }) {
     load: () => request('PATCH', target, { body: { ...body, dry_run: true } }),
     render: (change) => html`<${TopicChange} change=${change} />`,
     canApply: (change) => change.partitions !== change.old_partitions || change.configs.length > 0,
-    essence: (change) => [change.old_partitions, change.configs, change.may_delete_records],
+    essence: (it) => [it.old_partitions, it.configs, it.may_delete_records, it.moves_compacted_keys],
   };
   const apply = () => request('PATCH', target, { body }).then(() => `Changed topic ${name}.`);
   return html`

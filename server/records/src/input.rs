@@ -34,6 +34,8 @@ pub enum LineFormat {
 pub struct LineOptions {
     /// The form of each line.
     pub format: LineFormat,
+    /// True if each value is JSON for a schema, so that a blank line is no record.
+    pub has_json_values: bool,
     /// The key of the records that have none.
     pub key: Option<Data>,
     /// Every record gets these after its own.
@@ -86,7 +88,7 @@ impl LineReader {
                 length if length as u64 == MAX_LINE_BYTES => return Err("it is longer than 256 MiB".to_owned()),
                 _ => {}
             }
-            let Some(content) = self.content_of(&line, prepare.is_some())? else { continue };
+            let Some(content) = self.content_of(&line)? else { continue };
             let mut record = self.options.parse(content)?;
             if let Some(prepare) = prepare {
                 record = prepare(record)?;
@@ -99,8 +101,8 @@ impl LineReader {
         Ok(true)
     }
 
-    /// Returns `line` without its end, or `None` if it has no record. Lines for a schema are JSON in every format.
-    fn content_of<'l>(&self, mut line: &'l [u8], has_schema: bool) -> Result<Option<&'l [u8]>, String> {
+    /// Returns `line` without its end, or `None` if it has no record.
+    fn content_of<'l>(&self, mut line: &'l [u8]) -> Result<Option<&'l [u8]>, String> {
         if matches!(self.options.format, LineFormat::Text { is_raw: true, .. }) {
             return Ok(Some(line.strip_suffix(b"\n").unwrap_or(line)));
         }
@@ -112,7 +114,7 @@ impl LineReader {
             }
             line = line.strip_prefix(UTF_8_MARK).unwrap_or(line);
         }
-        if line.is_empty() || (is_json || has_schema) && line.trim_ascii().is_empty() {
+        if line.is_empty() || (is_json || self.options.has_json_values) && line.trim_ascii().is_empty() {
             return Ok(None);
         }
         Ok(Some(line.strip_suffix(b"\r\n").or_else(|| line.strip_suffix(b"\n")).unwrap_or(line)))

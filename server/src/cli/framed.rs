@@ -218,6 +218,10 @@ impl EncodeArgs {
         UnusedSubjects(RefCell::new(unused))
     }
 
+    pub(super) fn has_value_schema(&self) -> bool {
+        self.value_schema.is_some()
+    }
+
     /// Fetches the schemas. Returns `None` if the flags name none.
     pub(super) fn encoder(&self, client: &ClientArgs, admin: &AdminClient) -> Result<Option<Encoder>, String> {
         if self.key_schema.is_none() && self.value_schema.is_none() {

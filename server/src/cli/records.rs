@@ -238,6 +238,7 @@ impl ProduceArgs {
                 Format::Text => LineFormat::Text { key_separator: self.key_separator.clone(), is_raw: self.raw },
                 Format::Json => LineFormat::Json,
             },
+            has_json_values: self.schemas.has_value_schema(),
             key: self.key.as_ref().map(data),
             headers: self
                 .headers

@@ -88,6 +88,7 @@ pub(super) fn run(Family { command, client }: Family<UserCommand>) -> Outcome {
             });
         }
         UserCommand::Delete { name, mechanism, confirm } => {
+            let name = names::account(&name, |name| admin.user(name).is_ok()).unwrap_or(name);
             let mut user = admin.user(&name)?;
             user.mechanisms.retain(|it| mechanism.is_none_or(|only| only == *it));
             if user.mechanisms.is_empty() {

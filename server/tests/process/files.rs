@@ -42,7 +42,11 @@ fn the_address_in_a_client_file_beats_the_current_context() {
         cli.ok(&format!("topic create {name}"));
     }
     write_file(&folder, "staging", &format!("bootstrap.servers = PLAINTEXT://{},\n", staging.address));
-    write_file(&folder, "plain", "security.protocol=PLAINTEXT\n// bootstrap.servers=old:9092\n");
+    write_file(
+        &folder,
+        "plain",
+        "security.protocol=PLAINTEXT\n// bootstrap.servers=old:9092\n;bootstrap.servers=old:1\n",
+    );
     let set = format!("corelog context set -b {}", prod.address);
     bash(&folder, &format!("{set} prod --use && {set} own --command-config staging")).expect_status(0);
 
@@ -58,6 +62,7 @@ fn the_address_in_a_client_file_beats_the_current_context() {
         (format!("CORELOG_COMMAND_CONFIG=staging CORELOG_CONTEXT=prod {list}"), "on-prod"),
         (format!("CORELOG_BOOTSTRAP={} {list} --command-config staging", prod.address), "on-prod"),
         (format!("{list} --command-config staging -b {}", prod.address), "on-prod"),
+        (format!("{list} -b PLAINTEXT://{}", staging.address), "on-staging"),
         (format!("{list} --command-config staging --context prod"), "on-prod"),
         (format!("{list} --command-config plain"), "on-prod"),
         (format!("corelog context use own >&2 && {list}"), "on-prod"),
@@ -106,7 +111,7 @@ fn a_configuration_that_would_lose_a_setting_is_refused() {
     }
     for (name, text) in [
         ("a.toml", "rack = 'a'\nbroker.rack = 'a'\nlog.retention.ms = 1\n'log.retention.ms' = '1'"),
-        ("A.PROPERTIES", "broker.rack=a\n; num.partitions=3"),
+        ("A.PROPERTIES", "broker.rack=a\n; num.partitions=3\nREM a.b=c\nlisten 127.0.0.1:1"),
         ("a.properties", "num.partitions=1\nnum.partitions=2\nlog.retention.ms=1\nlog.retention.hours=2\nplugin=a.b=c"),
     ] {
         write_file(&folder, name, text);

@@ -185,6 +185,8 @@ fn commands_know_the_schema_of_a_topic_and_a_pipe_gets_the_bytes() {
     };
     let users = "{\"name\":\"a\"}\n{\"name\":\"b\"}\n";
     assert_eq!(produce("--key k --value-schema t-value", &users.replace('\n', "\r\n\r\n")), "");
+    let blank = node.cli.run_with_input("topic produce t --dry-run --json", b"a\n\n \nb\n");
+    assert_eq!(blank.json()["records"], 4, "without --value-schema, a blank line is a record");
     assert_eq!(produce("--dry-run --format json", &node.cli.ok("topic consume t --json")), "");
     await_some("the warning", || {
         (produce("--dry-run", users).matches("--value-schema t-value").count() == 1).then_some(())

@@ -103,6 +103,9 @@ fn records_without_a_timestamp_are_not_old() {
     cli.ok(&format!("topic trim {TOPIC} --to latest --yes"));
     assert_eq!(client.produce_batch(mixed.finish()).unwrap().0, 0);
     assert_refused();
+    // A seek backwards skips nothing.
+    cli.ok(&format!("group seek g --topic {TOPIC} --to latest --yes"));
+    cli.ok("group seek g --to -7d --yes");
     assert_eq!(cli.ok(&format!("topic consume {TOPIC}")), "value\nvalue\n");
 }
 
@@ -138,6 +141,7 @@ fn a_new_rule_has_its_evident_meaning_or_is_refused() {
     for (flags, fields, message) in [
         ("--user Group:x --topic t", json!({ "principal": "Group:x" }), "the type Group"),
         ("--user app --topic t --host localhost", json!({ "host": "localhost" }), "IP address"),
+        ("--user app --topic t --host 0.0.0.0", json!({ "host": "0.0.0.0" }), "for all hosts"),
         ("--user app --topic * --prefixed", json!({ "name": "*", "pattern": "prefixed" }), "the prefix *"),
         ("--user app --topic t*", json!({ "name": "t*" }), "no pattern"),
         ("--user app --cluster", json!({ "resource_type": "cluster", "name": null }), "no operation read"),
@@ -153,6 +157,7 @@ fn a_new_rule_has_its_evident_meaning_or_is_refused() {
     assert_eq!(http.send("PUT", "users/User:app", json!({ "password": "p" })).expect(200).json()["name"], "app");
     let set = cli.run_with_input("user set User:app --password-file - --json", b"p").expect_status(0).json();
     assert_eq!(set["is_new"], false);
+    cli.ok("user delete User:app --yes");
 }
 
 #[test]

@@ -151,8 +151,10 @@ impl AdminClient {
         };
         let changes: Vec<_> = ids.into_iter().map(change).collect::<AdminResult<_>>()?;
         if let SeekTarget::Time(_) = to {
-            let passed = starts.iter().zip(&changes).map(|((id, start), change)| (id.clone(), *start..change.new));
-            self.check_ages(LogRanges::from_iter(passed))?;
+            let skipped = starts.iter().zip(&changes).map(|((id, start), change)| {
+                (id.clone(), change.old.map_or(*start, |old| old.max(*start))..change.new)
+            });
+            self.check_ages(LogRanges::from_iter(skipped))?;
         }
         Ok(OffsetPlan {
             to: Some(to.understood()),

@@ -142,6 +142,9 @@ pub(crate) fn host(text: &str, is_denial: bool) -> Result<String, String> {
         Host::MalformedRange | Host::Other => {
             Err(format!("the host {text:?} must be an IP address such as 127.0.0.1, a range such as 10.0.0.0/8, or *"))
         }
+        Host::Address(address) if address.is_unspecified() => {
+            Err(format!("no client has the address {text}; for all hosts, write *"))
+        }
         Host::Zoned(address) if !is_denial => Err(format!("a client's address has no zone; write {address}")),
         _ => Ok(text.to_owned()),
     }

@@ -327,7 +327,7 @@ fn users_acls_and_quotas_take_effect() {
     Cli::new(broker.address).fails("topic list", 1, "--command-config");
     app.fails("topic list", 1, "invalid credentials");
     admin.fails("user set app", 2, "--password-file");
-    admin.fails("user set app --password-file -", 1, "not empty");
+    admin.fails("user set app --password-file -", 1, "must not be empty");
     admin.run_with_input("user set app --password-file -", b"second\n").expect_status(0);
     assert_eq!(admin.json("user list")[1], json!({"name": "app", "mechanisms": ["SCRAM-SHA-256", "SCRAM-SHA-512"]}));
 

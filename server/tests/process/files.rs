@@ -99,7 +99,7 @@ fn a_configuration_that_would_lose_a_setting_is_refused() {
         ("a.toml", "log.retention.ms = 1\n'log.retention.ms' = 2", "log.retention.ms two different values"),
         ("a.toml", "rack = 'a'\nbroker.rack = 'b'", "rack and broker.rack are one setting"),
         ("a.toml", "listen = '127.0.0.1:1'\nlisteners = 'SSL://127.0.0.1:2'", "listen and listeners"),
-        ("a.properties", "log.dirs=Straße", "has a control character"),
+        ("a.properties", "retire-dir=Straße", "has a control character"),
         ("a.properties", "data-dir=a\nlog.dir=b", "data-dir and log.dir are"),
         ("a.properties", "roles=broker\nprocess.roles=controller", "roles and process.roles"),
         ("a.toml", "rack = '${env:NO_SUCH_ZONE}'", "NO_SUCH_ZONE is missing"),

@@ -92,7 +92,7 @@ impl ConsumerPace {
         self.next_limited_read.set(if self.is_resting(now) { self.rest_until.get() } else { now + pause });
     }
 
-    /// Returns true during the pause of a slow consumer with a backlog; see [`MAX_REST_FACTOR`].
+    /// Returns true during the pause of a slow consumer with a backlog, which `MAX_REST_FACTOR` bounds.
     pub fn is_resting(&self, now: Instant) -> bool {
         now < self.rest_until.get()
     }

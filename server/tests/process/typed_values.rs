@@ -99,7 +99,7 @@ fn records_without_a_timestamp_are_not_old() {
     produce(&cli, TOPIC, "new\n");
     assert_refused();
     let mut mixed = BatchBuilder::new();
-    [1_000, -1].into_iter().for_each(|ms| _ = mixed.append(ms, None, Some(b"value"), &[]));
+    [1_000, -1].into_iter().for_each(|ms| mixed.append(ms, None, Some(b"value"), &[]));
     cli.ok(&format!("topic trim {TOPIC} --to latest --yes"));
     assert_eq!(client.produce_batch(mixed.finish()).unwrap().0, 0);
     assert_refused();

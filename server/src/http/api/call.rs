@@ -12,11 +12,13 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use corelog_broker::http_memory::RequestMemory;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot};
 
 use super::advertised::AdvertisedAddresses;
 use super::decoding::{CallerSchemas, Decoders};
-use super::listings::Listings;
+use super::listings::{ListId, Listings};
+use super::paging::{Page, PageQuery};
 use crate::admin::clock::{now, sleep};
 use crate::admin::decoding::RecordDecoder;
 use crate::admin::writer::IdleProducers;
@@ -97,6 +99,17 @@ impl Call {
     /// Returns the parameter `name` of the path as a number.
     pub(super) fn id<T: FromStr>(&self, name: &str) -> ApiResult<T> {
         self.name(name).parse().map_err(|_| Problem::invalid(format!("The {name} in the path must be a number")))
+    }
+
+    /// Returns the requested page of this endpoint's list, by [`Listings::page`].
+    pub(super) fn page<T: Send + 'static, K: Ord + Serialize + DeserializeOwned>(
+        &self,
+        query: &PageQuery,
+        key: impl Fn(&T) -> K,
+        read: impl FnOnce(Option<&K>, usize) -> ApiResult<Page<T>>,
+    ) -> ApiResult<Page<T>> {
+        let list = ListId::new(self.caller_key(), &self.path, &self.query);
+        self.access.listings.page(list, &self.memory, query, key, read)
     }
 
     /// Sends the response, unless it has begun.

@@ -8,7 +8,6 @@ use serde::Deserialize;
 
 use super::call::Call;
 use super::endpoint::NoQuery;
-use super::listings;
 use super::paging::{Limit, Page, PageQuery, SearchQuery};
 use super::topics::{Config, configs_of};
 use crate::admin::configs::ConfigResource;
@@ -117,7 +116,7 @@ pub(super) fn clients(call: &Call, query: ClientQuery, (): ()) -> ApiResult<Page
 
 pub(super) fn transactions(call: &Call, query: SearchQuery, (): ()) -> ApiResult<Page<Transaction>> {
     let id = |it: &Transaction| it.transactional_id.clone();
-    listings::page(call, &query.page(), id, |_, _| {
+    call.page(&query.page(), id, |_, _| {
         let mut list = call.admin().transactions(false)?;
         list.transactions.retain(|it| query.matches(&[&it.transactional_id]));
         Ok(Page::whole(list.transactions, list.warnings))

@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 use super::call::Call;
 use super::endpoint::NoQuery;
 use super::paging::{Limit, Page, PageQuery, SearchQuery};
-use super::{listings, parameters};
+use super::parameters;
 use crate::admin::groups::seek::{OffsetPlan, TopicSelection};
 use crate::admin::groups::{GroupMember, GroupPartition, GroupSummary, LagTrend};
 use crate::admin::{TopicPartition, values};
 use crate::http::problem::{ApiResult, Problem};
 
 pub(super) fn list(call: &Call, query: SearchQuery, (): ()) -> ApiResult<Page<GroupSummary>> {
-    let mut page = listings::page(call, &query.page(), String::clone, |_, _| {
+    let mut page = call.page(&query.page(), String::clone, |_, _| {
         let (mut names, warnings) = call.admin().find_group_names()?;
         names.retain(|name| query.matches(&[name]));
         Ok(Page::whole(names, warnings))
@@ -76,7 +76,7 @@ pub(super) fn delete(call: &Call, _: NoQuery, (): ()) -> ApiResult<()> {
 
 pub(super) fn members(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<GroupMember>> {
     let id = |member: &GroupMember| member.id.to_string();
-    listings::page(call, &query, id, |_, _| {
+    call.page(&query, id, |_, _| {
         let mut members = call.admin().existing_group(call.name("group"))?.members;
         members.sort_by(|one, other| one.id.cmp(&other.id));
         Ok(Page::whole(members, Vec::new()))
@@ -84,7 +84,7 @@ pub(super) fn members(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<G
 }
 
 pub(super) fn offsets(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<GroupPartition>> {
-    listings::page(call, &query, GroupPartition::id, |after, wanted| {
+    call.page(&query, GroupPartition::id, |after, wanted| {
         let (group, total) = call.admin().measured_group_part(call.name("group"), after, wanted)?;
         Ok(Page { total, ..Page::whole(group.partitions, Vec::from_iter(group.error)) })
     })

@@ -11,11 +11,10 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use corelog_broker::http_memory::{HttpMemory, Overhead};
+use corelog_broker::http_memory::{HttpMemory, Overhead, RequestMemory};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::call::Call;
 use super::paging::{Page, PageQuery, decode_cursor, encode_cursor};
 use crate::admin::clock::now;
 use crate::gateway::callers::CallerKey;
@@ -28,12 +27,25 @@ const MAX_KEPT: usize = 16;
 /// All rests together may use the HTTP server's memory limit divided by this number, beside that limit.
 const MEMORY_DIVISOR: usize = 4;
 
+/// A list as one caller sees it.
+#[derive(Clone, PartialEq, Eq)]
+pub(super) struct ListId {
+    caller: CallerKey,
+    /// The path, and the parameters other than the cursor.
+    target: String,
+}
+
+impl ListId {
+    pub(super) fn new(caller: CallerKey, path: &str, query: &str) -> ListId {
+        let parameters = query.split('&').filter(|it| !it.is_empty() && !it.starts_with("cursor="));
+        ListId { caller, target: format!("{path}?{}", Vec::from_iter(parameters).join("&")) }
+    }
+}
+
 /// The request that continues a list.
 #[derive(PartialEq, Eq)]
 struct NextRequest {
-    caller: CallerKey,
-    /// The path, and the parameters other than the cursor.
-    list: String,
+    list: ListId,
     cursor: String,
 }
 
@@ -89,7 +101,7 @@ impl Listings {
     }
 
     fn keep<T: Send + 'static>(&self, request: NextRequest, rest: Rest<T>) {
-        let bytes = rest.bytes + request.list.len() + request.cursor.len();
+        let bytes = rest.bytes + request.list.target.len() + request.cursor.len();
         let Some(max_others) = (self.memory.limit() / MEMORY_DIVISOR).checked_sub(bytes) else { return };
         let mut kept = self.lock();
         kept.retain(|it| it.request != request);
@@ -99,49 +111,45 @@ impl Listings {
         let memory = self.memory.add_overhead(bytes);
         kept.push_back(Kept { request, bytes, expires_at: rest.expires_at, rest: Box::new(rest), _memory: memory });
     }
-}
 
-fn next_request(call: &Call, cursor: &str) -> NextRequest {
-    let parameters = call.query.split('&').filter(|it| !it.is_empty() && !it.starts_with("cursor="));
-    let list = format!("{}?{}", call.path, Vec::from_iter(parameters).join("&"));
-    NextRequest { caller: call.caller_key(), list, cursor: cursor.to_owned() }
-}
-
-/// Returns the requested page of a list that is sorted by the unique `key`.
-///
-/// `read` gets the key before the page, and a number. It returns the whole list, or at least that many of the items after
-/// the key. The number grows with the pages that the caller has read in a row.
-pub(super) fn page<T: Send + 'static, K: Ord + Serialize + DeserializeOwned>(
-    call: &Call,
-    query: &PageQuery,
-    key: impl Fn(&T) -> K,
-    read: impl FnOnce(Option<&K>, usize) -> ApiResult<Page<T>>,
-) -> ApiResult<Page<T>> {
-    let listings = &call.access.listings;
-    let limit = query.limit.0;
-    let after = decode_cursor::<K>(query.cursor.as_deref())?;
-    let mut rest = match query.cursor.as_ref().and_then(|cursor| listings.take::<T>(&next_request(call, cursor))) {
-        // One more item shows that there is another page.
-        Some(rest) if rest.items.len() > limit => rest,
-        used_up => {
-            let returned = used_up.map_or(0, |rest| rest.returned);
-            let began = now();
-            let allocated_bytes = call.memory.allocated_bytes();
-            let Page { mut items, total, warnings, .. } = read(after.as_ref(), returned.max(limit) + 1)?;
-            let bytes = call.memory.allocated_bytes().saturating_sub(allocated_bytes);
-            items.drain(..after.map_or(0, |after| items.partition_point(|item| key(item) <= after)));
-            let expires_at = now() + MIN_LIFETIME.max((now() - began) * LIFETIME_FACTOR);
-            Rest { items: items.into(), total, warnings, returned, bytes, expires_at }
+    /// Returns the requested page of a list that is sorted by the unique `key`. `memory` is that of the request.
+    ///
+    /// `read` gets the key before the page, and a number. It returns the whole list, or at least that many of the items
+    /// after the key. The number grows with the pages that the caller has read in a row.
+    pub(super) fn page<T: Send + 'static, K: Ord + Serialize + DeserializeOwned>(
+        &self,
+        list: ListId,
+        memory: &RequestMemory,
+        query: &PageQuery,
+        key: impl Fn(&T) -> K,
+        read: impl FnOnce(Option<&K>, usize) -> ApiResult<Page<T>>,
+    ) -> ApiResult<Page<T>> {
+        let request_with = |cursor: &str| NextRequest { list: list.clone(), cursor: cursor.to_owned() };
+        let limit = query.limit.0;
+        let after = decode_cursor::<K>(query.cursor.as_deref())?;
+        let mut rest = match query.cursor.as_ref().and_then(|cursor| self.take::<T>(&request_with(cursor))) {
+            // One more item shows that there is another page.
+            Some(rest) if rest.items.len() > limit => rest,
+            used_up => {
+                let returned = used_up.map_or(0, |rest| rest.returned);
+                let began = now();
+                let allocated_bytes = memory.allocated_bytes();
+                let Page { mut items, total, warnings, .. } = read(after.as_ref(), returned.max(limit) + 1)?;
+                let bytes = memory.allocated_bytes().saturating_sub(allocated_bytes);
+                items.drain(..after.map_or(0, |after| items.partition_point(|item| key(item) <= after)));
+                let expires_at = now() + MIN_LIFETIME.max((now() - began) * LIFETIME_FACTOR);
+                Rest { items: items.into(), total, warnings, returned, bytes, expires_at }
+            }
+        };
+        let items = Vec::from_iter(rest.items.drain(..limit.min(rest.items.len())));
+        rest.returned += items.len();
+        let next_cursor = if rest.items.is_empty() { None } else { items.last().map(|last| encode_cursor(&key(last))) };
+        let page = Page { items, next_cursor, total: rest.total, warnings: rest.warnings.clone() };
+        if let Some(cursor) = &page.next_cursor {
+            self.keep(request_with(cursor), rest);
         }
-    };
-    let items = Vec::from_iter(rest.items.drain(..limit.min(rest.items.len())));
-    rest.returned += items.len();
-    let next_cursor = if rest.items.is_empty() { None } else { items.last().map(|last| encode_cursor(&key(last))) };
-    let page = Page { items, next_cursor, total: rest.total, warnings: rest.warnings.clone() };
-    if let Some(cursor) = &page.next_cursor {
-        listings.keep(next_request(call, cursor), rest);
+        Ok(page)
     }
-    Ok(page)
 }
 
 #[cfg(test)]
@@ -150,7 +158,7 @@ mod tests {
 
     fn request(user: &str, cursor: usize) -> NextRequest {
         let caller = (Some(user.to_owned()), [127, 0, 0, 1].into(), String::new());
-        NextRequest { caller, list: "/acls?".to_owned(), cursor: cursor.to_string() }
+        NextRequest { list: ListId::new(caller, "/acls", ""), cursor: cursor.to_string() }
     }
 
     fn rest(bytes: usize, lifetime_s: u64) -> Rest<u8> {

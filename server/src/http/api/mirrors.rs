@@ -5,7 +5,6 @@ use serde::{Deserialize, Serialize};
 
 use super::call::Call;
 use super::endpoint::NoQuery;
-use super::listings;
 use super::paging::{Limit, Page, PageQuery, SearchQuery};
 use crate::http::problem::ApiResult;
 
@@ -201,7 +200,7 @@ impl MirrorTopic {
 
 pub(super) fn topics(call: &Call, query: SearchQuery, (): ()) -> ApiResult<Page<MirrorTopic>> {
     let name = |it: &MirrorTopic| it.name.clone();
-    listings::page(call, &query.page(), name, |after, wanted| {
+    call.page(&query.page(), name, |after, wanted| {
         // The total of a search needs all topics.
         let is_search = !query.search.is_empty();
         let (status, mut topics) = if is_search {

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use super::call::Call;
 use super::endpoint::NoQuery;
 use super::paging::{Page, PageQuery, SearchQuery};
-use super::{listings, parameters};
+use super::parameters;
 use crate::admin::acls::{Acl, ListedAcl, OPERATIONS, PERMISSIONS, RESOURCE_TYPES};
 use crate::admin::quotas::Quota;
 use crate::admin::users::{MECHANISMS, User};
@@ -22,7 +22,7 @@ pub(super) fn acls(call: &Call, query: SearchQuery, (): ()) -> ApiResult<Page<Li
         [&*acl.principal, acl.resource_type, &acl.name, acl.pattern, acl.operation, acl.permission, &acl.host]
             .map(str::to_owned)
     };
-    let mut page = listings::page(call, &query.page(), key, |_, _| {
+    let mut page = call.page(&query.page(), key, |_, _| {
         let acls = call.admin().acls()?.into_iter().filter(|acl| query.matches(&[&acl.principal, &acl.name]));
         Ok(Page::whole(acls.collect(), Vec::new()))
     })?;
@@ -101,7 +101,7 @@ pub(super) fn delete_acl(call: &Call, acl: AclFields, (): ()) -> ApiResult<()> {
 
 pub(super) fn users(call: &Call, query: SearchQuery, (): ()) -> ApiResult<Page<User>> {
     let name = |user: &User| user.name.clone();
-    listings::page(call, &query.page(), name, |_, _| {
+    call.page(&query.page(), name, |_, _| {
         let users = call.admin().users()?.into_iter().filter(|user| query.matches(&[&user.name]));
         Ok(Page::whole(users.collect(), Vec::new()))
     })
@@ -141,5 +141,5 @@ pub(super) fn delete_user(call: &Call, _: NoQuery, (): ()) -> ApiResult<()> {
 
 pub(super) fn quotas(call: &Call, query: PageQuery, (): ()) -> ApiResult<Page<Quota>> {
     let entity = |quota: &Quota| quota.entity.clone();
-    listings::page(call, &query, entity, |_, _| Ok(Page::whole(call.admin().quotas()?, Vec::new())))
+    call.page(&query, entity, |_, _| Ok(Page::whole(call.admin().quotas()?, Vec::new())))
 }

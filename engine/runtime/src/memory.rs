@@ -8,6 +8,7 @@
 //! The cache of recently appended batches gives up memory to other classes. The overhead of partitions and connections
 //! comes out of its share. Groups and transactional ids may grow into the rest of that share, which makes the cache
 //! evict more. The limits together exceed the core's memory, so the caches get only what the classes in use leave.
+//! If that is not enough, requests and responses give up half of their limits; see [`Allowance::is_crowded`].
 //!
 //! Invariants: reserved bytes are released exactly once. A class stays within its limit, with two exceptions:
 //!
@@ -168,6 +169,11 @@ impl Class {
     /// Returns true if this class holds records in the memory that the other classes leave.
     fn is_cache(self) -> bool {
         matches!(self, Class::TailCache | Class::Undrained | Class::DiskReads)
+    }
+
+    /// Returns true if this class gets less memory on a crowded node.
+    fn yields_to_state(self) -> bool {
+        matches!(self, Class::Requests | Class::RequestsLarge | Class::Responses)
     }
 
     /// Returns true if this class serves an optimization that is skipped when memory is short.
@@ -373,6 +379,9 @@ struct CoreBudget {
 #[derive(Default)]
 struct ClassBudget {
     limit: usize,
+    /// The part of `limit` that a crowded node does not grant. Each change of `used` updates it, so the wait queue and
+    /// the reservations always see the same limit.
+    withheld: Cell<usize>,
     used: Cell<usize>,
     /// The number of reservations that currently hold at least one byte of this budget.
     holders: Cell<usize>,
@@ -477,8 +486,17 @@ impl MemoryBudget {
                 let ceded = if class.is_optional() { 0 } else { self.0.ceded_cache_bytes };
                 own + (self.of(Class::TailCache).limit + ceded).saturating_sub(self.lent(Some(class)))
             }
-            _ => own,
+            _ => own - self.of(class).withheld.get(),
         }
+    }
+
+    /// Halves the limit of `class` if the node is crowded, and otherwise restores it. The class keeps the limit that it
+    /// has on the smallest core, which fits batches of the default maximum size.
+    fn update_withheld(&self, class: Class) {
+        let budget = self.of(class);
+        let min_limit = (MIN_MEMORY_PER_CORE / TOTAL_SHARES * class_shares(class)) as usize;
+        let max_withheld = budget.limit.saturating_sub(min_limit).min(budget.limit / 2);
+        budget.withheld.set(if self.0.allowance.borrow().is_crowded() { max_withheld } else { 0 });
     }
 
     /// Returns the bytes that the log tails and the cached disk reads may hold together. It matters on a small node, where
@@ -521,12 +539,6 @@ impl MemoryBudget {
     fn min_disk_read_bytes(&self) -> usize {
         (self.left_by_classes() / DISK_READS_DIVISOR)
             .clamp(self.share_bytes(), MIN_DISK_READ_SHARES * self.share_bytes())
-    }
-
-    /// Returns true if long-lived state has pushed the caches to their minimum. The buffer pool must then keep nothing.
-    #[inline]
-    pub fn is_filled_by_state(&self) -> bool {
-        self.left_by_state() == 0
     }
 
     /// Returns the limit of [`Class::Undrained`], or less while long-lived state leaves too little for it. Requests do
@@ -667,6 +679,8 @@ impl MemoryBudget {
 impl ClassBudget {
     fn is_within(&self, limit: usize) -> bool {
         let overdraft_bytes = self.overdraft_bytes.get();
+        // Withheld bytes may have been granted earlier.
+        let limit = limit + self.withheld.get();
         self.used.get() - overdraft_bytes <= limit || self.holders.get() - usize::from(overdraft_bytes > 0) <= 1
     }
 
@@ -679,7 +693,7 @@ impl ClassBudget {
 
     fn capacity(&self) -> Capacity {
         Capacity {
-            limit: self.limit,
+            limit: self.limit - self.withheld.get(),
             used: self.used.get(),
             has_single_holder: self.holders.get() <= 1,
             overdraft_is_free: !self.overdraft_taken.get(),

@@ -58,6 +58,8 @@ struct Shared {
     capacity: usize,
     /// Oversized uses run together up to this many bytes. Shrinking the caches frees that much.
     concurrent_bytes: usize,
+    /// Above this many bytes of long-lived state, shrinking the caches no longer leaves enough for requests.
+    max_uncrowded_bytes: usize,
     /// A copy of [`State::used`], which the data path reads without the lock.
     used: AtomicUsize,
     /// A copy of [`State::promised`].
@@ -292,6 +294,7 @@ impl Allowance {
             capacity,
             // On a small node, the frames must leave memory for their extensions.
             concurrent_bytes: (node_bytes / CONCURRENT_DIVISOR).min(capacity / 2),
+            max_uncrowded_bytes: (node_bytes / 2).saturating_sub(PROCESS_OVERHEAD_BYTES).max(node_bytes / 8),
             promised: AtomicUsize::new(0),
             used: AtomicUsize::new(0),
             pinned: AtomicUsize::new(0),
@@ -333,6 +336,13 @@ impl Allowance {
             self.0.announced_pinned.store(pinned, Ordering::Relaxed);
             self.wake_caches();
         }
+    }
+
+    /// Returns true if the node is *crowded*: long-lived state has more than an eighth of its memory, and more than half
+    /// together with the program. Requests and responses then get less, and the shards' buffer pools keep nothing.
+    #[inline]
+    pub fn is_crowded(&self) -> bool {
+        self.pinned_bytes() > self.0.max_uncrowded_bytes
     }
 
     /// Makes every cache compare its size with its limit.

@@ -205,6 +205,9 @@ impl Reservation {
             }
         } else if !self.class.is_cache() {
             self.budget.0.transient_bytes.update(|sum| sum - self.bytes + bytes);
+            if self.class.yields_to_state() {
+                self.budget.update_withheld(self.class);
+            }
             if bytes >= self.bytes + MIN_CHECKED_GROWTH_BYTES {
                 self.budget.wake_excess_caches();
             }

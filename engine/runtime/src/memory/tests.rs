@@ -81,6 +81,31 @@ fn caches_get_only_what_the_other_classes_leave() {
 }
 
 #[test]
+fn a_crowded_node_grants_half_of_the_memory_for_requests_and_responses() {
+    for class in [Class::Requests, Class::RequestsLarge, Class::Responses] {
+        let budget = MemoryBudget::new(128 << 20);
+        let full = budget.limit(class);
+        let quarters = || Vec::from_iter(std::iter::from_fn(|| budget.try_reserve(class, full / 4)));
+        let mut connections = budget.empty_reservation(Class::Connections);
+        connections.force_resize(16 << 20);
+        let mut earlier = quarters();
+        assert_eq!(earlier.len(), 4);
+        connections.force_resize(17 << 20);
+        earlier.pop();
+        assert_eq!((budget.available(class), budget.exceeded()), (0, Vec::new()));
+        drop(earlier);
+        assert_eq!(quarters().len(), 2);
+        drop(connections);
+        assert_eq!(quarters().len(), 4);
+    }
+    let smallest = MemoryBudget::new(MIN_MEMORY_PER_CORE);
+    let full = smallest.limit(CLASS);
+    let _connections = smallest.try_reserve(Class::Connections, 16 << 20);
+    drop(smallest.try_reserve(CLASS, 1));
+    assert!(smallest.allowance().is_crowded() && smallest.limit(CLASS) == full);
+}
+
+#[test]
 fn responses_that_grow_into_the_caches_wake_them() {
     let budget = MemoryBudget::new(128 << 20);
     let watch = budget.allowance().watch();

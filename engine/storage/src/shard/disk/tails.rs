@@ -121,7 +121,7 @@ impl Tails {
         loop {
             let grant = watch.latest_grant();
             if allowance.used() == 0 {
-                set_pool_limit(if budget.is_filled_by_state() { 0 } else { pool_bytes });
+                set_pool_limit(if allowance.is_crowded() { 0 } else { pool_bytes });
                 watch.grant_after(grant).await;
                 confirmed_at = io.now();
                 // Other classes may have grown.

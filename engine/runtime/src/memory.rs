@@ -8,7 +8,7 @@
 //! The cache of recently appended batches gives up memory to other classes. The overhead of partitions and connections
 //! comes out of its share. Groups and transactional ids may grow into the rest of that share, which makes the cache
 //! evict more. The limits together exceed the core's memory, so the caches get only what the classes in use leave.
-//! If that is not enough, requests and responses give up half of their limits; see [`Allowance::is_crowded`].
+//! If that is not enough, the limits on requests and responses are halved; see [`Allowance::is_crowded`].
 //!
 //! Invariants: reserved bytes are released exactly once. A class stays within its limit, with two exceptions:
 //!

@@ -292,13 +292,13 @@ fn apply_shows_a_diff_and_converges() {
     }
     assert_eq!(cli.json("topic list").as_array().map(Vec::len), Some(1));
 
-    // Of two concurrent runs, one may fail, and a further run finishes the work.
+    // Of two concurrent runs, one may fail before or after its first change. A further run finishes the work.
     write_file(&folder, "topics.toml", file);
     let with_file = cli.with(&["-f", &folder.path("topics.toml").to_string_lossy()]);
     let runs = [(); 2].map(|()| with_file.command("apply --yes").spawn().expect("the process runs"));
     for run in runs {
         let ran = Ran::from(run.wait_with_output().expect("the process ends"));
-        assert!(matches!(ran.status, 0 | 1), "{ran:?}");
+        assert!(matches!(ran.status, 0 | 1 | 3), "{ran:?}");
     }
     apply(file, "--yes").expect_status(0);
     assert_eq!(apply(file, "--json").expect_status(0).json()["changes"], json!([]));

@@ -3,7 +3,7 @@
 consumers  5,600 consumers that have each produced 30 kB
 producers  9,000 idle producers
 mixed      96 producers of 900 kB, 150 slow consumers, and scrapes of the metrics
-saturated  loadgen at full speed with 1,000 partitions, beside 1,500 or 5,000 idle producers
+saturated  loadgen at full speed with 1,000 or 2,000 partitions, beside up to 5,800 idle producers
 """
 
 import concurrent.futures
@@ -24,7 +24,7 @@ PARTITIONS = 8
 # The code's share of the budget; see server/src/resident_code.rs. A test build maps more, which the kernel can reclaim.
 CODE_MIB = 32
 SATURATING_WORKLOAD = """\
-partitionsPerTopic: 1000
+partitionsPerTopic: {partitions}
 messageSize: 1KiB
 producersPerTopic: 3
 producerRate: 0
@@ -88,14 +88,14 @@ def test_crowds_producers(c, value_bytes):
     check_peak(broker)
 
 
-@pytest.mark.parametrize("idle", [1500, 5000])
+@pytest.mark.parametrize(("idle", "partitions"), [(1000, 1000), (5800, 2000)])
 @fault_case
-def test_crowds_saturated(c, idle, loadgen):
+def test_crowds_saturated(c, idle, partitions, loadgen):
     broker = c.start(memory=128, journal=None)
     c.client(broker).create("t", 1)
     connect_producers(c, broker, idle, 100)
     workload = c.work / "workload.yaml"
-    workload.write_text(SATURATING_WORKLOAD)
+    workload.write_text(SATURATING_WORKLOAD.format(partitions=partitions))
     command = [loadgen, "run", workload, "-b", f"127.0.0.1:{broker.port}", "-d", "20s", "--max-bytes", "2GB"]
     subprocess.run(command, check=True, timeout=300)
     check_peak(broker)

@@ -9,6 +9,9 @@
 use std::alloc::{GlobalAlloc, Layout};
 use std::ptr::null_mut;
 
+use libmimalloc_sys::{
+    mi_collect, mi_option_generic_collect, mi_option_page_full_retain, mi_option_purge_delay, mi_option_set,
+};
 use mimalloc::MiMalloc;
 use wire::costs::{Cost, Gauge};
 
@@ -23,22 +26,14 @@ const MIN_PAGE_BYTES: usize = 4096;
 /// The global allocator of the broker.
 pub struct Allocator;
 
-unsafe extern "C" {
-    /// Makes mimalloc return the calling thread's freed memory to the OS. Without `force`, it keeps memory that was
-    /// freed more recently than its configured purge delay.
-    fn mi_collect(force: bool);
-    /// mimalloc: sets a runtime option.
-    fn mi_option_set(option: libc::c_int, value: libc::c_long);
-}
-
-/// Id of `mi_option_purge_delay`: how long mimalloc keeps freed memory, in milliseconds (default 1000).
-const PURGE_DELAY: libc::c_int = 15;
-
 /// The `--memory` limit, in bytes, below which mimalloc is told to return freed memory to the OS sooner.
 ///
 /// By default, mimalloc keeps freed memory for a second. On a small node, that can be a tenth of all memory and would
 /// push the process over its limit.
 const LOW_MEMORY_THRESHOLD: u64 = 1 << 30;
+/// The `--memory` limit, in bytes, below which mimalloc keeps no free pages. With thousands of partitions and
+/// connections, even a short delay keeps over 10 MiB.
+const TIGHT_MEMORY_THRESHOLD: u64 = 256 << 20;
 
 /// Tunes the allocator for a process limited to `memory_bytes`. With a low limit, freed memory is returned to the OS
 /// sooner. Batches do not pay for that with page faults, because their buffers come from the shards' own pools.
@@ -49,9 +44,18 @@ pub fn tune_for_limit(memory_bytes: u64) {
         // SAFETY: `mallopt` sets a plain integer under the C library's own lock.
         unsafe { libc::mallopt(threshold, 2 * MMAP_THRESHOLD as libc::c_int) };
     }
-    if memory_bytes < LOW_MEMORY_THRESHOLD {
-        // SAFETY: the option is a plain integer that allocations and collections only read.
-        unsafe { mi_option_set(PURGE_DELAY, 10) };
+    // The delay is in milliseconds. A collection frees the pages that other threads have emptied, and runs after this
+    // many slow allocations.
+    let options: &[_] = match memory_bytes {
+        ..TIGHT_MEMORY_THRESHOLD => {
+            &[(mi_option_purge_delay, 0), (mi_option_page_full_retain, 0), (mi_option_generic_collect, 500)]
+        }
+        TIGHT_MEMORY_THRESHOLD..LOW_MEMORY_THRESHOLD => &[(mi_option_purge_delay, 10)],
+        _ => &[],
+    };
+    for (option, value) in options {
+        // SAFETY: each option is a plain integer that allocations and collections only read.
+        unsafe { mi_option_set(*option, *value) };
     }
 }
 

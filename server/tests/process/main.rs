@@ -4,6 +4,8 @@
 //! No test depends on speed. Timeouts exist only to turn a hang into a failure.
 #![expect(clippy::disallowed_methods, reason = "a client of the process has no Io")]
 
+mod answers;
+mod apply;
 mod audit;
 mod backends;
 mod bad_commands;
@@ -19,6 +21,7 @@ mod cluster_commands;
 mod commands;
 mod configuration;
 mod confirmations;
+mod console_login;
 mod consume;
 mod dev;
 mod disk_faults;
@@ -59,5 +62,7 @@ mod startup_errors;
 mod stopping;
 mod supervisor;
 mod tiered;
+mod token_groups;
+mod topic_rules;
 mod txn_command;
 mod typed_values;

@@ -692,6 +692,11 @@ pub const INTERNAL_CONFIGS: &[BrokerConfigDef] = configs! {
     /// The maximum rate at which partitions are moved between data directories, in bytes per second.
     supported("replica.alter.log.dirs.io.max.bytes.per.second", T::Long, Some("9223372036854775807"), V::AtLeast(0),
         Dynamic),
+    /// The OAuth token claim that holds the principal if the token lacks the claim of sasl.oauthbearer.sub.claim.name.
+    supported("sasl.oauthbearer.fallback.sub.claim.name", T::String, None, V::Any, Fixed),
+    /// The OAuth token claim that lists the user's groups: a name, or a path such as $.realm_access.roles. The ACLs for
+    /// Group:NAME then apply to the user. Set it for all OAuth listeners of all nodes.
+    supported("sasl.oauthbearer.groups.claim.name", T::String, None, V::Any, Fixed),
     /// How long a node may take to join its cluster and recover its logs before it exits. If unset, there is no limit.
     supported("server.max.startup.time.ms", T::Long, None, V::AtLeast(0), Fixed),
     /// The largest buffer that the share coordinator reuses.

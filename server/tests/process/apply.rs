@@ -1,0 +1,1 @@
+//! `corelog apply` and `corelog export`.

@@ -1,0 +1,1 @@
+//! The login to the console at an OpenID provider.

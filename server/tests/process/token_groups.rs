@@ -1,0 +1,1 @@
+//! ACLs for the groups that an OAuth token lists.

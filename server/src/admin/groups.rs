@@ -247,12 +247,6 @@ impl AdminClient {
         Ok(self.find_group_names()?.0)
     }
 
-    /// Lists all groups that the client may describe.
-    pub(crate) fn list_groups(&self) -> AdminResult<GroupList> {
-        let (names, warnings) = self.find_group_names()?;
-        self.summarize_groups(&names, warnings)
-    }
-
     /// Lists the named groups. The list's warnings begin with `warnings`.
     pub(crate) fn summarize_groups(&self, names: &[String], mut warnings: Vec<String>) -> AdminResult<GroupList> {
         let mut groups = Vec::new();

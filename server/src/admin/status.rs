@@ -78,6 +78,8 @@ pub(crate) struct NodeStatus {
     pub rack: Option<String>,
     pub leads: usize,
     pub replicas: usize,
+    /// The size of the node's replicas on its own disks. `None` if the node has not reported all of its directories.
+    pub size_bytes: Option<i64>,
     /// Replication lag in offsets, summed over the node's replicas. Each replica's lag is measured against the high
     /// watermark that it last received from its leader. `None` while the metadata is stale, because that leader may be
     /// down.
@@ -157,6 +159,8 @@ impl AdminClient {
                 rack: node.rack.clone(),
                 leads: facts.partitions.values().filter(|it| it.leader == Some(id)).count(),
                 replicas: facts.partitions.values().filter(|it| it.replicas.contains(&id)).count(),
+                size_bytes: (!node.dirs.is_empty() && node.dirs.iter().all(|dir| !dir.is_offline))
+                    .then(|| node.dirs.iter().flat_map(|dir| dir.topic_bytes.values()).sum()),
                 replica_lag: (!is_stale && !node.dirs.is_empty()).then(|| lags.sum()),
                 metadata_lag,
                 max_version: versions.get(&id).copied().flatten().map(|versions| versions.max),

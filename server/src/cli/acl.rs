@@ -17,7 +17,13 @@ use crate::admin::values::names;
 #[derive(Debug, Subcommand)]
 pub enum AclCommand {
     /// List all ACLs, or those that match the flags
-    List(Selection),
+    List {
+        #[command(flatten)]
+        selection: Selection,
+        /// List the ACLs that apply to the given users, resources and operations, also through a prefix, * or all
+        #[arg(long = "match", conflicts_with_all = ["prefixed", "host"])]
+        is_match: bool,
+    },
     /// Allow or deny operations: add one ACL for each user, resource and operation
     Set {
         #[command(flatten)]
@@ -45,7 +51,7 @@ pub enum AclCommand {
 /// The fields of the ACLs to add or to select.
 #[derive(Debug, Args, Default, PartialEq, Eq)]
 pub struct Selection {
-    /// A user, such as app or CN=app, or * for all users. Can be repeated
+    /// A user, such as app or CN=app, * for all users, or Group:NAME for the members of a group. Can be repeated
     #[arg(long = "user", value_name = "NAME", value_parser = NonEmptyStringValueParser::new())]
     users: Vec<String>,
     /// A topic, several with commas, or * for all topics. Can be repeated
@@ -121,6 +127,22 @@ impl Selection {
         acls
     }
 
+    /// Returns the test for the ACLs that take part in a decision on the given users, resources and operations.
+    fn applying(&self) -> Result<impl Fn(&Acl) -> bool, String> {
+        let principals = self.users.iter().map(|text| names::principal(text)).collect::<Result<Vec<_>, _>>()?;
+        let mut resources = Vec::new();
+        for (kind, text, _) in self.resources() {
+            resources.extend(names::resources(kind, text, false)?.into_iter().map(|name| (kind, name)));
+        }
+        Ok(move |acl: &Acl| {
+            let is_of_user = |it: &String| *it == acl.principal || acl.principal == "User:*";
+            (principals.is_empty() || principals.iter().any(is_of_user))
+                && (resources.is_empty() || resources.iter().any(|(kind, name)| covers_resource(acl, kind, name)))
+                && (self.operations.is_empty() || self.operations.iter().any(|it| covers_operation(acl, it)))
+                && (!self.deny || acl.permission == "deny")
+        })
+    }
+
     fn acls(&self, producer: bool, consumer: bool) -> Result<Vec<Acl>, String> {
         let mut acls = BTreeSet::new();
         for (resource_type, name, pattern) in self.resources() {
@@ -161,14 +183,37 @@ impl Selection {
     }
 }
 
+fn covers_resource(acl: &Acl, kind: &str, name: &str) -> bool {
+    acl.resource_type == kind
+        && if acl.pattern == "prefixed" { name.starts_with(&acl.name) } else { acl.name == name || acl.name == "*" }
+}
+
+fn covers_operation(acl: &Acl, operation: &str) -> bool {
+    let implying: &[&str] = match (acl.permission, &*operation.to_ascii_lowercase()) {
+        ("allow", "describe") => &["read", "write", "delete", "alter"],
+        ("allow", "describe-configs") => &["alter-configs"],
+        _ => &[],
+    };
+    acl.operation == "all" || acl.operation.eq_ignore_ascii_case(operation) || implying.contains(&acl.operation)
+}
+
 pub(super) fn run(Family { command, client }: Family<AclCommand>) -> Outcome {
     let admin = client.connect()?;
     match command {
-        AclCommand::List(selection) => {
-            let acls = selection.select(admin.acls()?);
+        AclCommand::List { selection, is_match } => {
+            let all = admin.acls()?;
+            let applying =
+                selection.applying().map(|applies| Vec::from_iter(all.iter().filter(|it| applies(it)).cloned()));
+            let acls = if is_match { applying.clone().map_err(Failure::usage)? } else { selection.select(all) };
             let listed = Vec::from_iter(acls.iter().cloned().map(ListedAcl::from));
             client.print(&listed, |_| if acls.is_empty() { "No ACL matches.".to_owned() } else { render(&acls) });
             warn_of_defects(&listed);
+            if is_match {
+                note("An ACL that denies overrides those that allow. The users in super.users need no ACL.");
+            } else if !selection.prefixed && selection.host.is_none() && applying.is_ok_and(|it| it.len() > acls.len())
+            {
+                note("Further ACLs apply through a prefix, * or another operation. Add --match to list them.");
+            }
         }
         AclCommand::Set { selection, producer, consumer, dry_run } => {
             let acls = selection.acls(producer, consumer).map_err(Failure::usage)?;

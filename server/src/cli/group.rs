@@ -10,6 +10,7 @@ use units::time::Zone;
 use super::args::{ClientArgs, ConfirmArgs, Family};
 use super::outcome::{Outcome, SUCCESS, health};
 use super::output::{self, at_least, count, escape, number, or_dash, table};
+use super::topic_selection::NamePatterns;
 use crate::admin::groups::seek::{OffsetPlan, SeekTarget, TopicSelection};
 use crate::admin::groups::{GroupDescription, GroupKind, GroupList, GroupMember, LagTrend};
 use crate::admin::values;
@@ -24,7 +25,7 @@ pub enum GroupCommand {
     /// oldest of those records; only Corelog reports it. In a partition without a commit, LAG counts the records that
     /// arrived after the group first subscribed or committed to the topic, and NOT STARTED counts the older ones. The
     /// exit status is 3 if a group or a lag is missing
-    List,
+    List(NamePatterns),
     /// Show a group's lag and member in each partition
     ///
     /// The exit status is 3 if the lag of a partition is unknown
@@ -106,7 +107,7 @@ pub(super) fn run(Family { command, client }: Family<GroupCommand>) -> Outcome {
     let admin = client.connect()?;
     let selected = |topics: Vec<Selection>| Vec::from_iter(topics.into_iter().map(|it| it.0));
     match command {
-        GroupCommand::List => list(&admin, &client),
+        GroupCommand::List(patterns) => list(&admin, &client, &patterns),
         GroupCommand::Describe { group, members, sample } => describe(&admin, &client, &group, members, sample),
         GroupCommand::Seek { group, to, topics, confirm } => {
             apply(&admin, &client, &admin.plan_seek(&group, to.0, &selected(topics))?, confirm)
@@ -121,9 +122,15 @@ pub(super) fn run(Family { command, client }: Family<GroupCommand>) -> Outcome {
     }
 }
 
-fn list(admin: &AdminClient, client: &ClientArgs) -> Outcome {
-    let list = admin.list_groups()?;
-    client.print(&list, render_list);
+fn list(admin: &AdminClient, client: &ClientArgs, patterns: &NamePatterns) -> Outcome {
+    let is_wanted = patterns.compile()?;
+    let (mut names, warnings) = admin.find_group_names()?;
+    names.retain(|name| is_wanted(name));
+    let list = admin.summarize_groups(&names, warnings)?;
+    client.print(&list, |list| match patterns.no_match("group") {
+        Some(text) if list.groups.is_empty() && list.warnings.is_empty() => text,
+        _ => render_list(list),
+    });
     let mut incomplete = list.groups.iter().filter_map(|group| Some((&group.name, group.error.as_ref()?)));
     let incomplete = incomplete.next().map(|(name, error)| match incomplete.count() {
         0 => format!("Group {name}: {error}"),

@@ -32,7 +32,8 @@ fn render(status: &ClusterStatus) -> String {
         }
         _ => "no controller is reachable".to_owned(),
     };
-    let head = ["NODE", "ROLES", "STATE", "ADDRESS", "RACK", "LEADS", "REPLICAS", "REPLICA LAG", "METADATA LAG"];
+    let head =
+        ["NODE", "ROLES", "STATE", "ADDRESS", "RACK", "LEADS", "REPLICAS", "REPLICA LAG", "METADATA LAG", "SIZE"];
     let row = |it: &NodeStatus| {
         let roles = it.roles.join(",");
         let slowness = it.slowness.as_ref().map_or("", |it| if it.is_degraded { ",degraded" } else { ",slow" });
@@ -50,6 +51,7 @@ fn render(status: &ClusterStatus) -> String {
             replicas,
             or_dash(it.replica_lag.as_ref()),
             or_dash(it.metadata_lag.as_ref()),
+            or_dash(it.size_bytes.map(units::size)),
         ]
     };
     let ClusterStatus { cluster_id, partitions, .. } = status;

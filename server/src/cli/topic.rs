@@ -14,7 +14,7 @@ use super::operations::{self, MoveArgs};
 use super::outcome::{Failure, Outcome, SUCCESS};
 use super::output::{self, DRY_RUN, at_least, count, list, note, number, or_dash, size, table};
 use super::records::{self, ConsumeArgs, ProduceArgs};
-use super::topic_selection::TopicSelection;
+use super::topic_selection::{NamePatterns, TopicSelection};
 use crate::admin::ErrorKind;
 use crate::admin::configs::ConfigSource;
 use crate::admin::explain::command::Command;
@@ -27,6 +27,9 @@ use crate::admin::values;
 pub enum TopicCommand {
     /// List the topics with their sizes
     List {
+        /// The names to list.
+        #[command(flatten)]
+        patterns: NamePatterns,
         /// Also list the internal topics, such as __consumer_offsets
         #[arg(long)]
         internal: bool,
@@ -124,10 +127,14 @@ pub struct TrimArgs {
 
 pub(super) fn run(Family { command, client }: Family<TopicCommand>) -> Outcome {
     match command {
-        TopicCommand::List { internal } => {
+        TopicCommand::List { patterns, internal } => {
+            let is_wanted = patterns.compile()?;
             let mut topics = client.connect()?.topic_summaries()?;
-            topics.retain(|topic| internal || !topic.is_internal);
-            client.print(&topics, |topics| render_list(topics));
+            topics.retain(|topic| (internal || !topic.is_internal) && is_wanted(&topic.name));
+            client.print(&topics, |topics| match patterns.no_match("topic") {
+                Some(text) if topics.is_empty() => text,
+                _ => render_list(topics),
+            });
             note_silent_brokers(topics.iter().flat_map(|topic| &topic.silent_brokers));
             if topics.iter().any(|topic| topic.is_controller_missing) {
                 note("corelog: no controller responds, so the state of the topics is unknown. Run `corelog explain`.");

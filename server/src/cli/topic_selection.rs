@@ -1,4 +1,4 @@
-//! The arguments with which a command names one or more topics.
+//! The arguments with which a command names one or more topics, or narrows a list.
 
 use std::collections::BTreeSet;
 
@@ -42,13 +42,35 @@ impl TopicSelection {
         topics.retain(|topic| !topic.is_internal && patterns.iter().any(|it| it.is_match(&topic.name)));
         for (text, pattern) in self.topics.iter().zip(&patterns) {
             if !topics.iter().any(|topic| pattern.is_match(&topic.name)) {
-                let message =
-                    format!("No topic matches {text}. The expression must match a whole name, as in orders.*");
-                return Err(AdminError::new(ErrorKind::NotFound, message).into());
+                return Err(AdminError::new(ErrorKind::NotFound, no_match("topic", text)).into());
             }
         }
         Ok(topics)
     }
+}
+
+#[derive(Debug, Args)]
+pub struct NamePatterns {
+    /// List only the names that one of these regular expressions matches as a whole, such as 'orders.*'
+    #[arg(value_name = "PATTERN")]
+    patterns: Vec<String>,
+}
+
+impl NamePatterns {
+    /// Returns the test for the names to list. Without a pattern, it accepts all.
+    pub(super) fn compile(&self) -> Result<impl Fn(&str) -> bool, Failure> {
+        let patterns = self.patterns.iter().map(|text| whole_name_pattern(text)).collect::<Result<Vec<_>, _>>()?;
+        Ok(move |name: &str| patterns.is_empty() || patterns.iter().any(|it| it.is_match(name)))
+    }
+
+    /// Returns the text for an empty list of `noun`s, if patterns were given.
+    pub(super) fn no_match(&self, noun: &str) -> Option<String> {
+        (!self.patterns.is_empty()).then(|| no_match(noun, &self.patterns.join(" or ")))
+    }
+}
+
+fn no_match(noun: &str, pattern: &str) -> String {
+    format!("No {noun} matches {pattern}. The expression must match a whole name, as in orders.*")
 }
 
 fn whole_name_pattern(text: &str) -> Result<Regex, Failure> {

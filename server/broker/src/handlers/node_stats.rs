@@ -20,7 +20,9 @@ use crate::stats::node::{
     storage_faults,
 };
 use crate::stats::ranking::Ranking;
-use crate::stats::report::{MAX_REPORT_ROWS, NodeStats, NodeStatsRequest, SlowBrokerReport, TopicReport};
+use crate::stats::report::{
+    MAX_REPORT_ROWS, NodeStats, NodeStatsRequest, SecurityReport, SlowBrokerReport, TopicReport,
+};
 
 /// The longest request body that is parsed.
 const MAX_BODY_BYTES: usize = 1 << 10;
@@ -117,6 +119,12 @@ async fn report(broker: &Broker, context: &RequestContext, request: NodeStatsReq
             .filter(|(_, keys)| *keys == 0)
             .map(|(listener, _)| listener.to_owned())
             .collect(),
+        security: SecurityReport {
+            certificate_expiries_ms: (broker.config.security.all_tls())
+                .filter_map(|tls| Some((tls.listener().to_owned(), tls.expiry_s()?.saturating_mul(1000))))
+                .collect(),
+            groups_claims: None,
+        },
         ..NodeStats::default()
     };
     (report.topics, report.omitted_topics) = busiest_topics(broker, context, request.max_topics).await;

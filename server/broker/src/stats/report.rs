@@ -80,6 +80,18 @@ pub struct NodeStats {
     pub free_bytes_below_max_disk: Option<u64>,
     /// The listeners that cannot admit token logins, because they have no usable OAuth signing key.
     pub listeners_without_signing_keys: Vec<String>,
+    /// The certificates and the settings of token logins.
+    pub security: SecurityReport,
+}
+
+/// The security settings that can make a working broker fail later, or differ from the other brokers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SecurityReport {
+    /// The Unix time in milliseconds at which the certificate of each TLS listener expires.
+    pub certificate_expiries_ms: BTreeMap<String, i64>,
+    /// The token claims from which the listeners read groups. `None` if no listener admits OAuth tokens.
+    pub groups_claims: Option<Vec<String>>,
 }
 
 /// The kernel's account of the machine's CPU time. All times are in microseconds.

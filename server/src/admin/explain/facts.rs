@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use corelog_broker::stats::report::{FetchMemoryReport, ProducerMemoryReport, StorageFaults};
+use corelog_broker::stats::report::{FetchMemoryReport, ProducerMemoryReport, SecurityReport, StorageFaults};
 use corelog_broker::stats::summary::{Marks, NodeConditions, PartitionCounts, Slowness};
 use engine::mirror::api::{MirrorStatus, TopicStatus};
 use engine_control::controller::operations::api::{BalanceReport, Goal, NodeLoad, OperationStatus};
@@ -95,6 +95,7 @@ pub(in crate::admin) struct NodeFacts {
     /// Whether the broker enforces ACLs.
     pub has_authorizer: Option<bool>,
     pub listeners_without_signing_keys: Vec<String>,
+    pub security: SecurityReport,
     pub faults: StorageFaults,
     pub producer_memory: ProducerMemoryReport,
     pub fetch_memory: FetchMemoryReport,

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
-use corelog_broker::stats::report::NodeStatsRequest;
+use corelog_broker::stats::report::{NodeStatsRequest, SecurityReport};
 use engine::mirror::api::{MirrorStatus, State, TopicStatus};
 use engine_coordinator::CoordinatorKind;
 use engine_metadata::configs::topic_configs::READ_ONLY;
@@ -92,6 +92,8 @@ impl AdminClient {
         let mut survey = Survey::begin(self)?;
         survey.select(|_, _| true);
         survey.read_replicas(None);
+        // Rolling restarts wait for this verdict, and must go on while certificates or settings are being replaced.
+        survey.facts.nodes.values_mut().for_each(|node| node.security = SecurityReport::default());
         let Survey { facts, cluster_id, quorum, topics, essential_error, .. } = survey;
         let explanation = diagnosis::diagnose(&facts, &Subject::Cluster);
         Ok(Assessment { explanation, facts, cluster_id, quorum, topics, essential_error })
@@ -399,6 +401,7 @@ impl<'c> Survey<'c> {
                 node.fetch_memory = stats.fetch_memory;
                 node.expects_vote = stats.is_vote_missing;
                 node.listeners_without_signing_keys = stats.listeners_without_signing_keys;
+                node.security = stats.security;
                 node.stalled_cores = stats.unresponsive_cores;
             }
         }

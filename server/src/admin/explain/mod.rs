@@ -2,8 +2,8 @@
 //!
 //! The work has two halves. [`gather`] reads [`facts::Facts`] from the cluster. It continues when a permission, a broker
 //! or the quorum is missing, and records what it could not see. [`diagnosis`] is a pure function from those facts to
-//! typed findings, with its rules in [`partitions`], [`groups`], [`nodes`], [`slow`] and [`mirrors`]. [`stopping`] uses
-//! the same facts to predict the effect of stopping nodes.
+//! typed findings, with its rules in [`partitions`], [`groups`], [`nodes`], [`security`], [`slow`] and [`mirrors`].
+//! [`stopping`] uses the same facts to predict the effect of stopping nodes.
 //!
 //! This is the only place that judges health. `cluster status` and the console's overview also pass their facts to
 //! [`diagnosis`], and take the states of nodes from [`facts::Facts::state`].
@@ -23,6 +23,7 @@ mod handovers;
 mod mirrors;
 mod nodes;
 mod partitions;
+mod security;
 mod slow;
 mod stopping;
 #[cfg(test)]

@@ -11,8 +11,8 @@ use super::command::{Command, Subject};
 use super::facts::{Controller, DirFacts, Facts, NodeFacts, NodeState};
 use super::finding::{Cause, Finding};
 use super::partitions::{self, Partition};
-use super::slow;
 use super::words::{about, agree, capitalized, count_is, join, millis, nodes};
+use super::{security, slow};
 use crate::admin::metadata::TopicPartition;
 
 /// A disk is nearly full if less than this percentage is free.
@@ -116,32 +116,8 @@ pub(super) fn diagnose(facts: &Facts, id: i32) -> Vec<Finding> {
         dead_letters(facts, id),
         producers(facts, id),
         starved_consumers(facts, id),
-        missing_authorizer(facts, id),
-        missing_signing_keys(facts, id),
     ];
-    findings.into_iter().flatten().chain(node.disks()).collect()
-}
-
-/// Returns the finding that node `id` has no authorizer although another broker has one.
-fn missing_authorizer(facts: &Facts, id: i32) -> Option<Finding> {
-    let is_expected = facts.nodes.values().any(|node| node.has_authorizer == Some(true));
-    (is_expected && facts.nodes.get(&id)?.has_authorizer == Some(false)).then(|| {
-        Finding::new(Cause::AuthorizerMissing, format!("Node {id} does not enforce ACLs, but other brokers do."))
-            .detail("Every client that the node admits has full access through it.")
-            .step(format!("set authorizer.class.name on node {id}, and restart the node"), None)
-    })
-}
-
-/// Returns the finding that node `id` cannot check OAuth tokens.
-fn missing_signing_keys(facts: &Facts, id: i32) -> Option<Finding> {
-    let listeners = &facts.nodes.get(&id)?.listeners_without_signing_keys;
-    (!listeners.is_empty()).then(|| {
-        let summary = format!("Node {id} has no OAuth signing keys, so token logins on {} fail.", join(listeners));
-        Finding::new(Cause::SigningKeysMissing, summary)
-            .detail("The node keeps trying to load the keys, and clients keep trying to log in.")
-            .step("find the reason in the node's log under \"JWKS\"", None)
-            .step("check the provider, and sasl.oauthbearer.jwks.endpoint.url", None)
-    })
+    findings.into_iter().flatten().chain(security::diagnose(facts, id, state)).chain(node.disks()).collect()
 }
 
 /// Returns the finding that share partitions on node `id` cannot write their dead letters.

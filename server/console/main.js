@@ -6,7 +6,7 @@ import { Shell } from './components/shell.js';
 import { Empty, Failure, Loading } from './components/states.js';
 import { FAST_MS, SLOW_MS, useResource } from './lib/resource.js';
 import { match, route } from './lib/router.js';
-import { loadSession, session } from './lib/session.js';
+import { loadSession, session, startSession } from './lib/session.js';
 import { html, render, useErrorBoundary, useLayoutEffect, useRef, useStore } from './lib/ui.js';
 import { AclsPage } from './pages/acls.js';
 import { ClientsPage } from './pages/clients.js';
@@ -109,5 +109,5 @@ addEventListener('keydown', (event) => {
   search.select();
 });
 
-loadSession();
+startSession();
 render(html`<${App} />`, document.getElementById('app'));

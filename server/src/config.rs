@@ -27,6 +27,7 @@ mod toml_file;
 mod validation;
 mod volumes;
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::path::PathBuf;
@@ -35,6 +36,8 @@ use clap::Args;
 use corelog_broker::logging::{LogFormat, LogLevels, LogSettings};
 use corelog_broker::security::jaas;
 use credentials::files::TextFormat;
+use credentials::http::is_private;
+use reqwest::Url;
 
 use self::container::ContainerSettings;
 use self::critical::UnreadVariables;
@@ -99,6 +102,20 @@ pub struct Serve {
     /// localhost and the node's advertised names are always accepted. May be repeated
     #[arg(long, value_name = "NAME", help_heading = "Network")]
     console_host: Vec<String>,
+    /// URL at which browsers open the console, such as https://kafka.example.org/. The OpenID provider sends them back
+    /// there after a login, so register it as the client's redirect URI
+    #[arg(long, value_name = "URL", help_heading = "Security")]
+    console_url: Option<String>,
+    /// Client id with which the console logs users in at the OpenID provider in sasl.oauthbearer.expected.issuer. Needs
+    /// --console-url
+    #[arg(long, value_name = "ID", help_heading = "Security")]
+    console_oidc_client_id: Option<String>,
+    /// File with the secret of --console-oidc-client-id. Changes need no restart [default: none, for a public client]
+    #[arg(long, value_name = "FILE", help_heading = "Security")]
+    console_oidc_secret_file: Option<PathBuf>,
+    /// Scopes that the console requests from the OpenID provider, separated by commas or spaces [default: openid]
+    #[arg(long, value_name = "LIST", help_heading = "Security")]
+    console_oidc_scopes: Option<String>,
     /// Also serve the schema registry at the root of this address, by custom with port 8081, for tools that accept no
     /// path in its URL. The registry is always under /registry of the --http address, unless --console is off
     #[arg(long, value_name = "HOST:PORT", help_heading = "Network")]
@@ -295,6 +312,19 @@ pub struct Serve {
     kraft: KraftSettings,
 }
 
+/// The settings with which the console logs users in at an OpenID provider.
+#[derive(Debug, Clone)]
+pub struct OidcConfig {
+    /// The root of a host, with https unless the host is loopback.
+    pub console_url: Url,
+    /// The name of the console at the provider.
+    pub client_id: String,
+    /// `None` for a public client.
+    pub secret_file: Option<PathBuf>,
+    /// Never empty.
+    pub scopes: Vec<String>,
+}
+
 pub(crate) const DEFAULT_HTTP: &str = "127.0.0.1:9644";
 const DEFAULT_DATA_DIR: &str = "./corelog-data";
 const DEFAULT_LISTEN: &str = "127.0.0.1:9092";
@@ -340,10 +370,7 @@ impl Serve {
     /// If `file` is malformed, or the level or the format is invalid.
     pub fn log_settings(&self, file: Option<&str>) -> Result<LogSettings, String> {
         let entries = self.entries(file)?;
-        let setting = |name, flag: &Option<String>| match flag {
-            Some(value) => Ok(Some(value.clone())),
-            None => self.resolved_entry(&entries, name),
-        };
+        let setting = |name, flag| self.flag_or_entry(flag, &entries, name);
         let levels = setting("log-level", &self.log_level)?.map(|text| text.parse::<LogLevels>());
         let format = match setting("log-format", &self.log_format)?.as_deref() {
             None | Some("text") => LogFormat::Text,
@@ -352,6 +379,55 @@ impl Serve {
         };
         let levels = levels.transpose().map_err(|reason| format!("--log-level: {reason}."))?;
         Ok(LogSettings { format, levels: levels.unwrap_or_default() })
+    }
+
+    /// Returns the settings of the console's login at an OpenID provider, or `None` if there is no such login.
+    ///
+    /// # Errors
+    /// If the settings are incomplete or invalid. The error does not repeat the URL, which may have a password.
+    pub fn oidc_config(&self, file: Option<&str>) -> Result<Option<OidcConfig>, String> {
+        let entries = self.entries(file)?;
+        let setting = |name, flag| self.flag_or_entry(flag, &entries, name);
+        let url = setting("console-url", &self.console_url)?;
+        let scopes = setting("console-oidc-scopes", &self.console_oidc_scopes)?;
+        let secret_file = self.flag_or_entry(&self.console_oidc_secret_file, &entries, "console-oidc-secret-file")?;
+        let Some(client_id) = setting("console-oidc-client-id", &self.console_oidc_client_id)? else {
+            if url.is_some() || scopes.is_some() || secret_file.is_some() {
+                return Err("--console-url, --console-oidc-secret-file and --console-oidc-scopes need \
+                            --console-oidc-client-id."
+                    .to_owned());
+            }
+            return Ok(None);
+        };
+        if client_id.is_empty() || client_id.trim() != client_id {
+            return Err("--console-oidc-client-id is empty, or has a space at one end.".to_owned());
+        }
+        let url =
+            url.ok_or("--console-oidc-client-id needs --console-url, the URL at which browsers open the console.")?;
+        let is_root = |url: &Url| url.as_str() == format!("{}/", url.origin().ascii_serialization());
+        let console_url = Url::parse(&url).ok().filter(|url| is_private(url) && is_root(url)).ok_or(
+            "--console-url is invalid; expected https://HOST/ or https://HOST:PORT/, without a path. Only a console on \
+             loopback may use http.",
+        )?;
+        let scopes = scopes.as_deref().unwrap_or("openid").split(',').flat_map(str::split_whitespace);
+        let scopes = Vec::from_iter(scopes.map(str::to_owned));
+        if scopes.is_empty() {
+            return Err("--console-oidc-scopes is empty; expected scopes such as openid,groups.".to_owned());
+        }
+        Ok(Some(OidcConfig { console_url, client_id, secret_file, scopes }))
+    }
+
+    /// Returns the value of `flag`, or else that of its `name` in the environment or the configuration file.
+    fn flag_or_entry<T: Clone + From<String>>(
+        &self,
+        flag: &Option<T>,
+        entries: &BTreeMap<String, String>,
+        name: &str,
+    ) -> Result<Option<T>, String> {
+        match flag {
+            Some(value) => Ok(Some(value.clone())),
+            None => Ok(self.resolved_entry(entries, name)?.map(T::from)),
+        }
     }
 
     /// Like [`Serve::settings`], but a cluster node waits until the host names that it listens on resolve, and reserves

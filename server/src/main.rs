@@ -10,13 +10,14 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex, Once};
 
 use corelog::cli::{self, Command, with_period};
-use corelog::config::{self, Serve, Settings};
+use corelog::config::{self, ConsoleMode, Serve, Settings};
 use corelog::host::affinity::Affinities;
 use corelog::host::iops_limit::IopsLimit;
 use corelog::host::layout::Layout;
 use corelog::host::start::{CheckedNode, StartChecks};
 use corelog::host::{self, Host, checks, journal_writes, locks};
 use corelog::http;
+use corelog::http::OidcClient;
 use corelog::http::server::HttpPort;
 use corelog::remote_store::RemoteStore;
 use corelog::resident_code;
@@ -70,7 +71,10 @@ fn serve(flags: Serve) -> Result<(), String> {
     // An error in the file is reported further down, in the log format that the flags select.
     let log = flags.log_settings(file.as_ref().ok().and_then(Option::as_deref)).or_else(|_| flags.log_settings(None));
     let log_levels = logging::start(log.unwrap_or_default());
-    let mut settings = flags.clone().settings_for_start(file?.as_deref())?;
+    let file = file?;
+    let oidc = flags.oidc_config(file.as_deref())?;
+    let mut settings = flags.clone().settings_for_start(file.as_deref())?;
+    settings.console.hosts.extend(oidc.as_ref().and_then(|it| it.console_url.host_str()).map(str::to_owned));
     if flags.check_config {
         // Opening the audit log could create the file, and with the wrong owner.
         settings.audit_log = Some("off".into());
@@ -86,6 +90,10 @@ fn serve(flags: Serve) -> Result<(), String> {
     let affinities = Arc::new(Affinities::new(&layout));
     let files = if flags.check_config { RunFiles::default() } else { RunFiles::create(&settings)? };
     let config = broker_config(&host, &settings, &layout, &affinities, log_levels)?;
+    // A node without a console may share the configuration of the others.
+    let has_console = settings.is_broker && settings.http.is_some() && settings.console.mode != ConsoleMode::Off;
+    let oidc = if has_console { oidc } else { None };
+    let oidc = oidc.map(|oidc| OidcClient::new(oidc, &config, settings.security.jaas_file.as_deref())).transpose()?;
     journal_writes::startup_warnings(&host, &settings).iter().for_each(|message| tracing::warn!("{message}"));
     checks::log_problems(&host, &settings, &layout);
     if flags.check_config {
@@ -101,12 +109,13 @@ fn serve(flags: Serve) -> Result<(), String> {
     iops_limit.save(&host, &settings)?;
     supervisor::reload_on_hangup(hangups, flags, config.clone())
         .map_err(|error| format!("Cannot start the thread that handles SIGHUP: {error}."))?;
-    run(&settings, config, layout, affinities, files)
+    run(&settings, config, oidc, layout, affinities, files)
 }
 
 fn run(
     settings: &Settings,
     config: Arc<BrokerConfig>,
+    oidc: Option<OidcClient>,
     layout: Layout,
     affinities: Arc<Affinities>,
     files: RunFiles,
@@ -117,7 +126,7 @@ fn run(
     resident_code::start_limiter(config.node.memory_bytes)
         .map_err(|error| format!("Cannot start the thread that limits the resident code: {error}."))?;
     let mailboxes = node_mailboxes(&config.node);
-    let http = http::server::start(settings, &config, mailboxes[0].external_sender())?;
+    let http = http::server::start(settings, &config, oidc, mailboxes[0].external_sender())?;
     if config.node.is_broker() {
         sampler::start(config.clone()).map_err(|error| format!("Cannot start the history thread: {error}."))?;
     }

@@ -25,6 +25,11 @@ pub fn is_local(url: &Url) -> bool {
     host == "localhost" || host.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
 }
 
+/// Returns true if an eavesdropper cannot read the traffic to `url`: it uses https, or http on this machine.
+pub fn is_private(url: &Url) -> bool {
+    url.scheme() == "https" || url.scheme() == "http" && is_local(url)
+}
+
 /// Downloads `url`, trusting only `ca_certificates`. Blocks the calling thread for at most ten seconds.
 ///
 /// # Errors
@@ -38,7 +43,10 @@ pub fn get(url: &Url, ca_certificates: Vec<CertificateDer<'static>>) -> Result<V
 
 /// Sends the request that `build` returns for `url`. A remote host is reached through the proxy of the environment.
 /// Redirects are not followed, because they could lead to a URL without TLS.
-pub(crate) fn send(
+///
+/// # Errors
+/// As [`get`], but every HTTP status is a success.
+pub fn send(
     url: &Url,
     ca_certificates: Vec<CertificateDer<'static>>,
     build: impl FnOnce(Client) -> RequestBuilder,

@@ -57,6 +57,8 @@ class Tab:
         self.api = api
         self.environment = {"BROKER": cluster.binary, "CORELOG_BOOTSTRAP": cluster.addresses[0], **environment}
         self.errors: list[str] = []
+        # The origins besides the console's to which a check sends the browser.
+        self.other_origins: list[str] = []
         self.main = page.get_by_role("main")
         self.dialog = page.get_by_role("dialog")
         page.on("console", self.on_message)
@@ -73,7 +75,7 @@ class Tab:
             self.errors.append(f"{message.text} at {message.location['url']}")
 
     def on_request(self, request: Request) -> None:
-        if not request.url.removeprefix("blob:").startswith(self.api.origin):
+        if not request.url.removeprefix("blob:").startswith((self.api.origin, *self.other_origins)):
             self.errors.append(f"request to another origin: {request.url}")
 
     def run(self, step: Callable[[Tab], None]) -> None:
@@ -257,7 +259,7 @@ def consume(consumer: Consumer, count: int) -> list[Message]:
     return messages
 
 
-def serve_files(page: Page, folder: str) -> None:
+def serve_files(page: Page, folder: str, origin: str) -> None:
     def serve(route: Route) -> None:
         address = urllib.parse.urlsplit(route.request.url)
         # The broker's own headers keep its content security policy in force.
@@ -269,7 +271,7 @@ def serve_files(page: Page, folder: str) -> None:
         else:
             route.fulfill(status=404)
 
-    page.context.route(lambda url: "/api/v1/" not in url and "/registry/" not in url and url.startswith("http"), serve)
+    page.context.route(lambda url: "/api/v1/" not in url and "/registry/" not in url and url.startswith(origin), serve)
 
 
 def operate(
@@ -290,8 +292,8 @@ def operate(
             viewport={"width": 1280, "height": 800}, color_scheme="light", timezone_id="Asia/Kolkata", **profile
         )
         page.set_default_timeout(TIMEOUT_S * 1000)
-        if FILES:
-            serve_files(page, FILES)
         tab = Tab(page, cluster, api or Api(cluster.nodes[0].http), environment or {})
+        if FILES:
+            serve_files(page, FILES, tab.api.origin)
         for step in steps:
             tab.run(step)

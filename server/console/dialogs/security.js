@@ -41,7 +41,7 @@ export function AddAclDialog() {
     <${ActionDialog} title="Add ACLs" action="Add" isReady=${operations.length > 0} apply=${apply}
       command=${commands.acl('set', acl, operations)}>
       <div class="field-row">
-        <${Input} label="Principal" required placeholder="User:app, or * for all" ...${field('user')} />
+        <${Input} label="Principal" required placeholder="User:app, Group:team, or *" ...${field('user')} />
         <${Select} label="Permission" options=${['allow', 'deny']} ...${field('permission')} />
       </div>
       <div class="field-row">

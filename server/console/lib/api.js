@@ -88,7 +88,9 @@ async function send(method, target, { query, body, signal }) {
   isConnected.set(true);
   const skewMs = Date.parse(response.headers.get('Date')) - Date.now();
   clockSkewMs = Math.abs(skewMs) > MIN_CLOCK_SKEW_MS ? skewMs : 0;
-  if (response.status === 401 && target !== '/session') unauthenticatedRequests.set(unauthenticatedRequests.value + 1);
+  if (response.status === 401 && !target.startsWith('/session')) {
+    unauthenticatedRequests.set(unauthenticatedRequests.value + 1);
+  }
   if (!response.ok) throw await errorOf(method, response);
   return response;
 }

@@ -27,6 +27,12 @@ export function navigate(hash) {
   update();
 }
 
+/** Goes to a route without a new history entry, and removes the query from the address. */
+export function replaceRoute(hash) {
+  history.replaceState(null, '', `/${hash}`);
+  update();
+}
+
 /** Like `useState`, but the history entry keeps the value under `name`, so that Back and a reload restore it. */
 export function useKeptState(name, initial) {
   const [value, setValue] = useState(() => history.state?.[name] ?? initial);

@@ -17,3 +17,5 @@ mod preflight;
 mod problem;
 mod registry;
 pub mod server;
+
+pub use crate::gateway::oidc::OidcClient;

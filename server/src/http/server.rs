@@ -53,6 +53,7 @@ use super::registry::{self, Port, RegistryApi};
 use crate::config::{ConsoleMode, HttpAddress, Settings};
 use crate::gateway::connector::LocalNode;
 use crate::gateway::login::HttpPeer;
+use crate::gateway::oidc::OidcClient;
 use crate::registry::Registry;
 use crate::runtime;
 
@@ -103,6 +104,7 @@ pub struct HttpPort {
 pub fn start(
     settings: &Settings,
     config: &Arc<BrokerConfig>,
+    oidc: Option<OidcClient>,
     cores: ExternalSender<Message>,
 ) -> Result<Option<HttpPort>, String> {
     let node = Arc::new(LocalNode::new(config.clone(), cores));
@@ -126,7 +128,7 @@ pub fn start(
         config.shared.registry_port.get_or_init(|| RegistryPort { number, is_own: !is_shared, needs_tls });
         runtime.spawn(registry.clone().load_once_created());
     }
-    let apis = registry.map(|registry| (Api::start(node, settings.console.clone(), registry.clone()), registry));
+    let apis = registry.map(|registry| (Api::start(node, settings.console.clone(), oidc, registry.clone()), registry));
     if let Some((listener, (api, registry))) = registry_listener.zip(apis.clone()) {
         let service = Arc::new(RegistryApi { api, registry, port: Port::Own });
         let router = Router::new().fallback(move |request: Request| service.clone().respond(request));

@@ -6,8 +6,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Body;
-use axum::http::header::{CONTENT_TYPE, SET_COOKIE};
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::StatusCode;
+use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use corelog_broker::http_memory::RequestMemory;
@@ -16,6 +16,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::{mpsc, oneshot};
 
 use super::advertised::AdvertisedAddresses;
+use super::cookies::Cookies;
 use super::decoding::{CallerSchemas, Decoders};
 use super::listings::{ListId, Listings};
 use super::paging::{Page, PageQuery};
@@ -25,6 +26,7 @@ use crate::admin::writer::IdleProducers;
 use crate::admin::{AdminClient, AdminError, ErrorKind};
 use crate::gateway::callers::{CallerKey, key_of};
 use crate::gateway::login::{Grant, HttpPeer, Logins};
+use crate::gateway::oidc::OidcClient;
 use crate::gateway::sessions::{SessionKey, Sessions};
 use crate::http::body::{CONTENT_TYPE_EVENTS, retaining, to_json};
 use crate::http::problem::{ApiResult, Problem};
@@ -37,6 +39,7 @@ const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// The state that all requests share.
 pub(super) struct Access {
     pub logins: Logins,
+    pub oidc: Option<OidcClient>,
     pub sessions: Sessions,
     pub producers: IdleProducers,
     pub advertised: AdvertisedAddresses,
@@ -64,9 +67,7 @@ pub(super) struct Call {
     pub query: String,
     pub body: Bytes,
     pub last_event_id: Option<String>,
-    pub cookie_name: String,
-    /// The value of the response's Set-Cookie header.
-    pub cookie: RefCell<Option<String>>,
+    pub cookies: Cookies,
     /// `None` once the response has begun.
     pub responder: RefCell<Option<oneshot::Sender<Response>>>,
 }
@@ -114,8 +115,7 @@ impl Call {
 
     /// Sends the response, unless it has begun.
     pub(super) fn respond(&self, mut response: Response) {
-        let cookie = self.cookie.take().and_then(|cookie| HeaderValue::try_from(cookie).ok());
-        response.headers_mut().extend(cookie.map(|cookie| (SET_COOKIE, cookie)));
+        self.cookies.add_changes(response.headers_mut());
         // The client may have disconnected.
         self.responder.take().into_iter().zip([response]).for_each(|(sender, response)| drop(sender.send(response)));
     }

@@ -44,6 +44,8 @@ pub(super) struct Endpoint {
     pub path: &'static str,
     pub effect: Effect,
     pub workload: Workload,
+    /// Whether the handler may wait for the OpenID provider.
+    pub asks_provider: bool,
     /// The status of a success.
     pub status: StatusCode,
     handler: Handler,
@@ -96,6 +98,7 @@ impl Endpoint {
             method,
             path,
             workload: Workload::Ordinary,
+            asks_provider: false,
             status: if size_of::<R>() == 0 { StatusCode::NO_CONTENT } else { StatusCode::OK },
             handler,
             #[cfg(test)]
@@ -111,6 +114,10 @@ impl Endpoint {
 
     pub(super) fn workload(self, workload: Workload) -> Endpoint {
         Endpoint { workload, ..self }
+    }
+
+    pub(super) fn asking_provider(self) -> Endpoint {
+        Endpoint { asks_provider: true, ..self }
     }
 
     pub(super) fn status(self, status: StatusCode) -> Endpoint {

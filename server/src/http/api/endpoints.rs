@@ -30,6 +30,11 @@ pub(super) fn all() -> Vec<Endpoint> {
             .about("Log in. Later requests need both the cookie and the header X-CSRF-Token."),
         E::new(M::DELETE, "/session", session::log_out).effect(Effect::Public)
             .about("Log out."),
+        E::new(M::POST, "/session/oidc", session::begin_oidc).effect(Effect::Public).asking_provider()
+            .about("Begin a login at the OpenID provider. The response sets a cookie, which lasts ten minutes."),
+        E::new(M::POST, "/session/oidc/callback", session::finish_oidc).effect(Effect::Public).asking_provider()
+            .about("Finish a login at the OpenID provider. Needs the cookie of its beginning. Later requests need both \
+                    the new cookie and the header X-CSRF-Token."),
 
         E::new(M::GET, "/cluster", cluster::overview)
             .about("Get the health and the nodes. The controller and the load need Describe on the cluster."),

@@ -9,6 +9,7 @@
 mod advertised;
 mod call;
 mod cluster;
+mod cookies;
 mod decoding;
 mod endpoint;
 mod endpoints;

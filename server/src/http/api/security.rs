@@ -35,7 +35,8 @@ pub(super) fn acls(call: &Call, query: SearchQuery, (): ()) -> ApiResult<Page<Li
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(deny_unknown_fields)]
 pub(super) struct AclFields {
-    /// Such as `User:app`, or `User:*` for all users. A new ACL also takes `app`. A deletion needs all texts as stored.
+    /// Such as `User:app`, `Group:billing`, or `User:*` for all users. A new ACL also takes `app`. A deletion needs all
+    /// texts as stored.
     principal: String,
     #[cfg_attr(test, schemars(extend("enum" = RESOURCE_TYPES)))]
     resource_type: String,

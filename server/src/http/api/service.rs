@@ -11,7 +11,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::{Body, HttpBody};
 use axum::extract::{FromRequestParts, RawPathParams, Request};
-use axum::http::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE, COOKIE, HOST};
+use axum::http::header::{ALLOW, AUTHORIZATION, CONTENT_TYPE};
 use axum::http::request::Parts;
 use axum::http::{Method, StatusCode};
 use axum::response::{IntoResponse, Response};
@@ -25,6 +25,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::{sleep, timeout};
 
 use super::call::{Access, CONTENT_TYPE_JSON, Call};
+use super::cookies::{self, Cookies};
 use super::decoding::Decoders;
 use super::endpoint::{Effect, Endpoint};
 use super::endpoints;
@@ -36,6 +37,7 @@ use crate::config::{ConsoleConfig, ConsoleMode};
 use crate::gateway::callers::{Callers, Permit, Workload};
 use crate::gateway::connector::LocalNode;
 use crate::gateway::login::{Grant, HttpPeer, LoginError, LoginMethod, Logins, Secret};
+use crate::gateway::oidc::OidcClient;
 use crate::gateway::sessions::SessionKey;
 use crate::gateway::verified::VerifiedSecrets;
 use crate::http::body::header_text;
@@ -68,6 +70,10 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The most passwords and tokens that are checked at a time, and the longest wait for that.
 const MAX_LOGINS: usize = 4;
 const LOGIN_WAIT: Duration = Duration::from_secs(8);
+/// The most requests to the OpenID provider at a time, and the most logins that have or await such a request. A
+/// provider that hangs can then occupy neither the permits of other logins nor all connections.
+const MAX_EXCHANGES: usize = 4;
+const MAX_PROVIDER_LOGINS: usize = 12;
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Returns the client of a request.
@@ -82,16 +88,24 @@ pub(crate) struct Api {
     access: Arc<Access>,
     callers: Callers,
     logins: Arc<Semaphore>,
+    exchanges: Arc<Semaphore>,
+    provider_logins: Arc<Semaphore>,
     verified: VerifiedSecrets,
 }
 
 impl Api {
     /// Creates the API, and starts the task that closes idle connections and sessions.
-    pub(crate) fn start(node: Arc<LocalNode>, console: ConsoleConfig, registry: Arc<Registry>) -> Arc<Api> {
+    pub(crate) fn start(
+        node: Arc<LocalNode>,
+        console: ConsoleConfig,
+        oidc: Option<OidcClient>,
+        registry: Arc<Registry>,
+    ) -> Arc<Api> {
         let is_read_only = console.mode == ConsoleMode::ReadOnly;
         let (sessions, producers) = Default::default();
         let access = Arc::new(Access {
             logins: Logins::new(node.clone(), console.is_explicit),
+            oidc,
             sessions,
             producers,
             advertised: Default::default(),
@@ -100,8 +114,16 @@ impl Api {
             decoders: Decoders::new(node.config.shared.http_memory.clone(), console.external_registry.clone()),
             listings: Listings::new(node.config.shared.http_memory.clone()),
         });
-        let (callers, logins) = (Callers::new(node.clone()), Arc::new(Semaphore::new(MAX_LOGINS)));
-        let api = Arc::new(Api { node, console, access, callers, logins, verified: VerifiedSecrets::default() });
+        let api = Arc::new(Api {
+            callers: Callers::new(node.clone()),
+            node,
+            console,
+            access,
+            logins: Arc::new(Semaphore::new(MAX_LOGINS)),
+            exchanges: Arc::new(Semaphore::new(MAX_EXCHANGES)),
+            provider_logins: Arc::new(Semaphore::new(MAX_PROVIDER_LOGINS)),
+            verified: VerifiedSecrets::default(),
+        });
         let cleaned = api.clone();
         tokio::spawn(async move {
             loop {
@@ -170,9 +192,13 @@ impl Api {
                 keep_until_response(&head);
                 let permit = self.admit(caller, endpoint.workload).await?;
                 let timeout = if endpoint.effect == Effect::Change { CHANGE_TIMEOUT } else { READ_TIMEOUT };
-                (Some(AdminClient::new(permit.connections(), timeout)), (Some(permit), None))
+                (Some(AdminClient::new(permit.connections(), timeout)), (Some(permit), Vec::new()))
             }
-            None => (None, (None, Some(self.login_permit().await?))),
+            None if endpoint.asks_provider => {
+                let place = self.provider_logins.clone().try_acquire_owned().map_err(|_| too_many_logins())?;
+                (None, (None, vec![place, login_permit(&self.exchanges).await?]))
+            }
+            None => (None, (None, vec![login_permit(&self.logins).await?])),
         };
         if endpoint.effect == Effect::Change {
             self.access.listings.clear();
@@ -192,8 +218,7 @@ impl Api {
             query: head.uri.query().unwrap_or_default().to_owned(),
             body,
             last_event_id: header_text(&head.headers, "last-event-id").map(str::to_owned),
-            cookie_name: cookie_name(&head),
-            cookie: RefCell::default(),
+            cookies: Cookies::new(&head.headers),
             responder: RefCell::new(Some(responder)),
         };
         runtime::spawn_thread("http", move || {
@@ -317,7 +342,7 @@ impl Api {
             || AdminError::new(ErrorKind::Unauthenticated, "The Authorization header must use Basic or Bearer");
         let (secret, access, peer) =
             (secret_of(authorization).ok_or_else(malformed)?, self.access.clone(), peer.clone());
-        let permit = self.login_permit().await?;
+        let permit = login_permit(&self.logins).await?;
         let log_in = move || {
             let _permit = permit;
             access.logins.log_in(&peer, &secret)
@@ -329,31 +354,24 @@ impl Api {
         let permit = self.callers.admit(caller, workload).await;
         permit.ok_or_else(|| Problem::too_many_requests("Too many requests of this kind are in progress."))
     }
+}
 
-    async fn login_permit(&self) -> ApiResult<OwnedSemaphorePermit> {
-        let permit = timeout(LOGIN_WAIT, self.logins.clone().acquire_owned()).await.ok().and_then(Result::ok);
-        permit.ok_or_else(|| Problem::too_many_requests("Too many logins are in progress."))
-    }
+async fn login_permit(permits: &Arc<Semaphore>) -> ApiResult<OwnedSemaphorePermit> {
+    timeout(LOGIN_WAIT, permits.clone().acquire_owned()).await.ok().and_then(Result::ok).ok_or_else(too_many_logins)
+}
+
+fn too_many_logins() -> Problem {
+    Problem::too_many_requests("Too many logins are in progress.")
 }
 
 fn no_thread(error: std::io::Error) -> AdminError {
     AdminError::new(ErrorKind::Unavailable, format!("The node cannot start a thread: {error}"))
 }
 
-/// Returns the name of the session cookie. Browsers share cookies between the ports of a host, so it has the port that
-/// the browser has used, which may be that of a tunnel.
-fn cookie_name(request: &Parts) -> String {
-    let port = header_text(&request.headers, HOST).and_then(|host| host.rsplit_once(':')?.1.parse::<u16>().ok());
-    format!("corelog_session_{}", port.unwrap_or(0))
-}
-
 /// Returns the secrets of the request's session. Without the CSRF token, the cookie is ignored.
 fn session_key(request: &Parts) -> Option<SessionKey> {
-    let (csrf_token, name) = (header_text(&request.headers, CSRF_HEADER)?.to_owned(), cookie_name(request));
-    let cookies =
-        request.headers.get_all(COOKIE).iter().flat_map(|header| header.as_bytes().split(|byte| *byte == b';'));
-    let mut cookies = cookies.filter_map(|cookie| str::from_utf8(cookie).ok()?.trim().split_once('='));
-    Some(SessionKey { cookie: cookies.find(|(it, _)| *it == name).unwrap_or_default().1.to_owned(), csrf_token })
+    let csrf_token = header_text(&request.headers, CSRF_HEADER)?.to_owned();
+    Some(SessionKey { cookie: Cookies::new(&request.headers).get(cookies::SESSION).to_owned(), csrf_token })
 }
 
 fn secret_of(authorization: &str) -> Option<Secret> {

@@ -266,7 +266,10 @@ fn no_endpoint_reveals_or_changes_a_resource_without_an_acl() {
 
     for case in public {
         let reply = case.send(&http);
-        assert!(matches!(reply.status, 200 | 204), "{reply}");
+        match case.path.starts_with("session/oidc") {
+            true => reply.expect_problem(409, "without --console-oidc-client-id"),
+            false => assert!(matches!(reply.status, 200 | 204), "{reply}"),
+        }
         assert_hidden(&reply, "", &["secret-"]);
     }
     for case in cases.iter().filter(|case| !case.is_change()) {

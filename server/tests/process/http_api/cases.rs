@@ -80,6 +80,8 @@ fn list(operation: u64) -> Vec<Case> {
         read("session", Public, ""),
         case("POST", "session", json!({ "password": { "user": "eve", "password": super::PASSWORD } }), Public, ""),
         case("DELETE", "session", Value::Null, Public, ""),
+        case("POST", "session/oidc", json!({}), Public, ""),
+        case("POST", "session/oidc/callback", json!({ "state": "a", "code": "b" }), Public, ""),
 
         read("cluster", Filtered, "\"rates\""),
         read("cluster/traffic", Denied, "\"bytes_in_per_s\""),

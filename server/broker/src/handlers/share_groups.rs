@@ -87,6 +87,10 @@ async fn create_dead_letter_queue(broker: &Broker, context: &RequestContext, gro
     let Some(queue) = queue.filter(|it| it.needs_creation(&image, &image.broker_values(broker.settings()))) else {
         return;
     };
+    changes::sync_acls(broker, context).await;
+    if admit(broker, context, group).is_err() {
+        return;
+    }
     let topic = NewTopic {
         name: queue.name.to_owned(),
         partitions: -1,

@@ -76,6 +76,9 @@ pub struct MetadataImage {
     pub removed_controllers: BTreeSet<i32>,
     /// The latest information from each controller and broker, such as its supported features, by node id.
     pub node_infos: Map<i32, NodeInfo>,
+    /// The defaults of topic configs among the static configs of each node that has any, by node id. The controller
+    /// needs them for the topic rules, because its own settings may differ from those of the brokers.
+    pub static_defaults: Map<i32, BTreeMap<String, String>>,
     /// Dynamic broker configs of the cluster as a whole (the default resource, named "").
     pub cluster_configs: BTreeMap<String, String>,
     /// Per-broker dynamic configs, by broker id.
@@ -131,6 +134,7 @@ impl Default for MetadataImage {
             voters: BTreeMap::new(),
             removed_controllers: BTreeSet::new(),
             node_infos: Map::default(),
+            static_defaults: Map::default(),
             cluster_configs: BTreeMap::new(),
             broker_configs: BTreeMap::new(),
             next_producer_id: 0,
@@ -271,6 +275,12 @@ impl MetadataImage {
     /// Returns the effective configs of `broker`, assuming that it has the static `settings`.
     pub fn values_of<'a>(&'a self, broker: i32, settings: &'a Settings) -> BrokerValues<'a> {
         BrokerValues::new(settings, self.broker_configs.get(&broker), &self.cluster_configs)
+    }
+
+    /// Returns the broker configs from which topics inherit on any `node`. `settings` are those of the local node.
+    pub fn values_on<'a>(&'a self, node: i32, settings: &'a Settings) -> BrokerValues<'a> {
+        let values = self.values_of(node, settings);
+        if node == settings.node_id { values } else { values.with_static(self.static_defaults.get(&node)) }
     }
 }
 

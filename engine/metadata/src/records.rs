@@ -5,6 +5,8 @@
 //!
 //! A record does not name its version. The fields of a released kind therefore never change; add a kind instead.
 
+use std::collections::BTreeMap;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use engine_runtime::ids::PartitionId;
 use engine_runtime::link::field::{Decoder, Encoder, Field, variants};
@@ -100,6 +102,13 @@ pub enum MetadataRecord {
         id: Uuid,
         /// The CRC-32C of its name.
         checksum: u32,
+    },
+    /// Replaces the defaults of topic configs that a node has among its static configs.
+    StaticDefaults {
+        /// The node id.
+        id: i32,
+        /// The values, by the names of the broker configs.
+        configs: BTreeMap<String, String>,
     },
     /// Sets or removes a topic config. It is keyed by topic id, so a recreated topic does not inherit it.
     TopicConfig {
@@ -404,6 +413,8 @@ variants!(MetadataRecord {
     44 => MirrorHistory { mirror, history },
     #[since(V4)]
     45 => DeletedName { id, checksum },
+    #[since(V4)]
+    46 => StaticDefaults { id, configs },
 });
 
 /// An error decoding a metadata record.

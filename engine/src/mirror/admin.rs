@@ -12,12 +12,15 @@ use engine_control::controller::mirrors::{MirrorChange, SourceTopic, unknown_mir
 use engine_control::controller::topics::MAX_PARTITIONS_PER_REQUEST;
 use engine_control::controller::{ControllerReply, ControllerRequest};
 use engine_metadata::configs::topic_configs::is_read_only;
+use engine_metadata::configs::topic_policy::PROTECTED_PATTERN;
+use engine_metadata::configs::topic_policy::patterns::TopicPatterns;
 use engine_metadata::image::Topic;
 use engine_metadata::mirrors::{Mirror, Phase, StopReason, WriteDenial, check_name};
 use engine_metadata::{MetadataImage, features};
 use engine_runtime::io::YieldBudget;
 use engine_runtime::version::Version;
 use engine_storage::log::PartitionId;
+use engine_storage::shard::context::topic_patterns::COMPILE_PATTERN;
 use engine_storage::shard::message::MirrorProgress;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -343,6 +346,7 @@ impl Call<'_> {
         let ids = topics.values().flat_map(|topic| partitions_of(self.image, topic.id));
         let progress = progress::ask(self.mirroring, self.image, ids).await;
         let yield_budget = YieldBudget::new(self.mirroring.io());
+        let rules = TopicPatterns::new(COMPILE_PATTERN);
         let mut outcomes = Vec::new();
         for (name, topic) in topics {
             yield_budget.spend(topic.partitions.len()).await;
@@ -370,6 +374,7 @@ impl Call<'_> {
                 }
                 None => Err("The source does not have it, so this may be the last copy. See `failover`.".to_owned()),
                 _ if is_copy && attaches => Err("The mirror copies it already.".to_owned()),
+                _ if rules.is_protected(self.image, name) => Err(format!("The rule {PROTECTED_PATTERN} protects it.")),
                 _ if !is_copy && !is_read_only(&topic.configs) => Err("Set read.only=true on it first.".to_owned()),
                 Some(source) if attaches => {
                     cuts.and_then(|cuts| self.attachment(topic, source, &cuts, logs.as_deref())).map_err(sentence)

@@ -231,7 +231,7 @@ impl Core {
     }
 
     /// Task that keeps this node's entry in the cluster metadata up to date, once the node is listed there. The entry
-    /// holds its supported features, its endpoint and its statically configured minimum ISR settings.
+    /// holds its supported features, its endpoint, and its static minimum ISR settings and topic defaults.
     ///
     /// On a broker, the task also periodically increments the disk generation. This counter is stored both on disk and
     /// in the entry, to detect a disk restored from a backup: such a disk has a lower value.
@@ -249,6 +249,7 @@ impl Core {
                 static_min_isr: min_isr::static_values(&config.settings),
                 ..local_node_info(config.settings.max_version(), cluster.controller_endpoint.clone())
             },
+            static_defaults: config.settings.topic_defaults(),
         };
         let mut incremented_at = self.io().now();
         loop {

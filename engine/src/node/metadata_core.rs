@@ -13,6 +13,7 @@ use engine_metadata::{MetadataImage, NewImage, features};
 use engine_runtime::io::{Class, YieldBudget};
 use engine_runtime::limits::max_unauthenticated_peers;
 use engine_runtime::link::frame::Sender;
+use engine_storage::shard::context::topic_patterns::COMPILE_PATTERN;
 use engine_storage::shard::message::Request;
 use futures_lite::future::{or, pending};
 use wire::protocol::Uuid;
@@ -45,6 +46,7 @@ impl NodeConfig {
             settings: self.settings.clone(),
             timing: SessionTiming::from_settings(&self.settings),
             limits: self.limits(),
+            compile_pattern: COMPILE_PATTERN,
             max_unauthenticated: max_unauthenticated_peers(self.descriptors.unwrap_or(usize::MAX)),
             snapshot_after_bytes: self.snapshot_after_bytes,
         }

@@ -62,6 +62,7 @@ impl Core {
             directory_id: member.joined().await.directory_id,
             address: self.cluster_address(),
             node_info: NodeInfo { features, ..image.node_infos.get(&config.node_id).cloned().unwrap_or_default() },
+            static_defaults: config.settings.topic_defaults(),
         };
         if !announcement.records_to_update(image).is_empty() {
             member.request(self.io(), ControllerRequest::AnnounceNode(announcement)).await;

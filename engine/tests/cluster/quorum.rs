@@ -95,6 +95,7 @@ impl Cluster {
         let address = |node: &Node| SocketAddr::new(self.world.address(node.machine), PORT);
         let own = address(&self.nodes[id]);
         let mut config = MemberConfig {
+            compile_pattern: engine_metadata::configs::topic_policy::patterns::NO_PATTERNS,
             directory: self.nodes[id].directory.clone().into(),
             controllers: (0..).zip(self.nodes[..self.listed].iter().map(|node| address(node).to_string())).collect(),
             bootstrap_servers: Vec::new(),

@@ -6,8 +6,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use engine::node::{MaxDisk, NodeConfig};
-use engine_control::controller::{ControllerRequest, NewTopic, TopicName};
+use engine_control::controller::{ConfigChange, ConfigResource, ControllerRequest, NewTopic, TopicName};
 use engine_metadata::Settings;
+use engine_metadata::configs::topic_policy::PROTECTED_PATTERN;
 use engine_runtime::io::sim::{CrashKind, Faults, NodeId, World};
 use engine_runtime::limits::CHECKPOINT_RESERVE_BYTES;
 use engine_storage::shard::message::PartitionId;
@@ -100,6 +101,28 @@ fn a_topic_without_a_retention_limit_loses_no_records() {
         assert!(broker.offset_at(0, -2, false).offset > 0, "any limit allows the deletion");
         assert_eq!(broker.append_keyed(broker.id(0), 400), ErrorCode::None);
     }
+}
+
+#[test]
+fn a_protected_topic_loses_no_records() {
+    let broker = broker();
+    let protect = |pattern: &str| {
+        let change = ConfigChange { name: PROTECTED_PATTERN.into(), operation: 0, value: Some(pattern.into()) };
+        let resources = vec![(ConfigResource::Broker(String::new()), vec![change])];
+        broker.control(ControllerRequest::IncrementalAlterConfigs { resources, validate_only: false });
+    };
+    protect("t");
+    let rejected = (0..400).find(|number| {
+        broker.world.run_for(Duration::from_millis(200));
+        broker.append_keyed(broker.id(0), *number) != ErrorCode::None
+    });
+    assert_eq!(broker.offset_at(0, -2, false).offset, 0);
+    assert!(rejected.is_some() && broker.disk_usage() <= LIMIT);
+
+    protect("other");
+    broker.world.run_for(Duration::from_secs(10));
+    assert!(broker.offset_at(0, -2, false).offset > 0, "only the rule has kept the records");
+    assert_eq!(broker.append_keyed(broker.id(0), 400), ErrorCode::None);
 }
 
 /// A producer that outpaces segment deletion must wait for it.

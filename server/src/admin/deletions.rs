@@ -17,24 +17,9 @@ pub(super) fn topic_config_of(name: &str) -> Option<&'static str> {
     (!matches!(def.deletes, Deletes::Never | Deletes::OnlyLocalCopies)).then_some(def.config.name)
 }
 
-/// Returns true unless changing the topic config `name` from `old` to `new` is known to keep all records. A missing
-/// value is unknown if a broker config can provide it, and otherwise the default.
+/// Returns [`topic_configs::TopicConfigDef::may_delete_records`] for the config `name`, or false if it is unknown.
 pub(super) fn may_delete_records(name: &str, old: Option<&str>, new: Option<&str>) -> bool {
-    let Some(def) = topic_configs::find(name) else { return false };
-    let default = def.config.default.filter(|_| def.synonyms().is_empty());
-    let [old, new] = [old, new].map(|value| value.or(default).map(str::trim));
-    // A negative limit is no limit.
-    let limit = |value: Option<&str>| Some(u64::try_from(value?.parse::<i64>().ok()?).unwrap_or(u64::MAX));
-    let is = |value: Option<&str>, text| value.is_some_and(|it| it.eq_ignore_ascii_case(text));
-    match def.deletes {
-        Deletes::Never | Deletes::OnlyLocalCopies => false,
-        Deletes::IfLowered | Deletes::IfLoweredAndCompacted => {
-            limit(new).is_none_or(|new| new < limit(old).unwrap_or(u64::MAX))
-        }
-        Deletes::IfChanged => new.is_none() || new != old,
-        Deletes::IfEnabled => !is(old, "true") && !is(new, "false"),
-        Deletes::IfDisabled => !is(old, "false") && !is(new, "true"),
-    }
+    topic_configs::find(name).is_some_and(|def| def.may_delete_records(old, new))
 }
 
 /// Returns false if the topic config `name` has no effect on a topic with `configs`.

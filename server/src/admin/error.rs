@@ -7,6 +7,9 @@ use wire::protocol::{ApiError, ApiKey, ErrorCode};
 
 pub(crate) type AdminResult<T> = Result<T, AdminError>;
 
+const REFUSED_DELETION: &str = "The broker refuses to delete the records (POLICY_VIOLATION). If the rule \
+                                topic.policy.protected.pattern matches the topic, only its retention deletes records";
+
 /// The class of a failure. Each class corresponds to one HTTP status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
@@ -207,6 +210,9 @@ pub(crate) fn check_error(code: i16, message: Option<&str>) -> AdminResult<()> {
 /// Converts the error fields of one topic, group or other resource in a response of `api`. An authorization failure
 /// names the ACL that is missing on the resource `name`.
 pub(crate) fn check_resource(api: ApiKey, name: &str, code: i16, message: Option<&str>) -> AdminResult<()> {
+    // A DeleteRecords response has no message.
+    let is_refused_deletion = api == ApiKey::DeleteRecords && code == ErrorCode::PolicyViolation.code();
+    let message = message.or(is_refused_deletion.then_some(REFUSED_DELETION));
     check_error(code, message).map_err(|error| error.with_missing_acl(api, Some(name)))
 }
 

@@ -4,6 +4,7 @@ pub(crate) mod names;
 
 use std::time::Duration;
 
+use engine_metadata::configs::{list, topic_policy};
 use units::time::{self, Zone};
 
 use crate::admin::TopicPartition;
@@ -106,11 +107,25 @@ pub(crate) fn config_value(key: &str, value: &str) -> Result<String, String> {
     let has_unit = text.starts_with(|c: char| c.is_ascii_digit()) && text.ends_with(|c: char| c.is_ascii_alphabetic());
     let is_rate = key.ends_with("rate") || key.contains("bytes") && (key.ends_with("second") || text.ends_with("/s"));
     match () {
+        () if key == topic_policy::RANGES || key == topic_policy::FORBIDDEN => config_rules(value),
         () if has_unit && key.ends_with(".ms") => Ok(duration(text)?.as_millis().to_string()),
         () if has_unit && is_rate => Ok(rate(text)?.to_string()),
         () if has_unit && key.contains("bytes") => Ok(size(text)?.to_string()),
         () => Ok(value.to_owned()),
     }
+}
+
+/// Converts the units in a list of `KEY=VALUE` or `KEY=MIN..MAX`. The controller reports any other fault.
+fn config_rules(text: &str) -> Result<String, String> {
+    let convert = |element: &str| {
+        let Some((key, values)) = element.split_once('=').filter(|(key, _)| !key.contains(topic_policy::PREFIX)) else {
+            return Ok(element.to_owned());
+        };
+        let values = values.split("..").map(|value| config_value(key.trim(), value.trim()));
+        let values = values.collect::<Result<Vec<_>, _>>().map_err(|reason| format!("in {element}, {reason}"))?;
+        Ok(format!("{}={}", key.trim(), values.join("..")))
+    };
+    Ok(list(text).map(convert).collect::<Result<Vec<_>, String>>()?.join(","))
 }
 
 /// Returns the duration, size or rate for which the number `value` of the config `key` stands.

@@ -1,15 +1,18 @@
 //! The `corelog cluster config` commands.
 
 use clap::{Args, Subcommand};
+use engine_coordinator::pattern::Pattern;
+use engine_metadata::configs::topic_policy::PROTECTED_PATTERN;
 use serde_json::json;
 
 use super::args::{ClientArgs, ConfirmArgs, Family};
+use super::mirror::some_of;
 use super::outcome::{Outcome, SUCCESS};
 use super::output;
 use super::topic::{config_value, deletion_warning, note_ignored_configs};
 use crate::admin::cluster_configs::{ClusterConfigs, ConfigUpdate, NodeConfig};
 use crate::admin::configs::{ConfigChanges, ConfigSource};
-use crate::admin::values;
+use crate::admin::{AdminClient, values};
 
 /// The subcommands of `corelog cluster config`.
 #[derive(Debug, Subcommand)]
@@ -141,5 +144,21 @@ fn change(client: &ClientArgs, changes: &ConfigChanges, ChangeScope { node, conf
     };
     let result = json!({ "node": node, "dry_run": dry_run, "changes": updates, "max_deleted_records": max_records });
     client.print(&result, |_| updates.iter().map(line).collect::<Vec<_>>().join("\n"));
+    if let Some(Some(pattern)) = changes.get(PROTECTED_PATTERN) {
+        describe_protection(&admin, pattern).inspect(|text| client.say(text));
+    }
     SUCCESS
+}
+
+/// Says which topics `pattern` matches, because a wrong pattern would otherwise show only when a topic is deleted.
+fn describe_protection(admin: &AdminClient, pattern: &str) -> Option<String> {
+    let mut pattern = Pattern::compile(pattern.trim()).ok()?;
+    let topics = admin.topics().ok()?;
+    let names = topics.iter().map(|topic| topic.name.as_str());
+    let names = Vec::from_iter(names.filter(|name| pattern.is_match(name) != Ok(false)));
+    if names.is_empty() {
+        let advice = "It is a regular expression for the whole name, such as orders-.*";
+        return Some(format!("The pattern matches no topic that you may describe. {advice}"));
+    }
+    Some(format!("The pattern matches {}: {}.", units::count(names.len(), "topic"), some_of(&names, names.len())))
 }

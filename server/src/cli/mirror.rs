@@ -254,7 +254,7 @@ fn is_copy(topic: &TopicStatus) -> bool {
 }
 
 /// Lists some of `total` names, such as `a, b and 3 more`.
-fn some_of(names: &[impl AsRef<str>], total: usize) -> String {
+pub(super) fn some_of(names: &[impl AsRef<str>], total: usize) -> String {
     const MAX_NAMES: usize = 5;
     let listed = Vec::from_iter(names.iter().take(MAX_NAMES).map(AsRef::as_ref));
     match total.saturating_sub(listed.len()) {

@@ -3,6 +3,9 @@
 use std::sync::LazyLock;
 
 use clap::{Args, Command};
+use engine_metadata::configs::topic_policy::{
+    FORBIDDEN, MAX_PARTITIONS, MIN_REPLICATION_FACTOR, NAME_PATTERN, PROTECTED_PATTERN, RANGES,
+};
 use engine_metadata::configs::{broker_configs, config_docs, reference};
 
 use super::{Serve, kraft};
@@ -61,11 +64,24 @@ fn nearest<'c>(name: &str, candidates: impl Iterator<Item = (&'c str, &'c str)>)
     (distance <= max_distance).then(|| suggestion.to_owned())
 }
 
+/// Refuses Kafka's settings for policy plugins, and names their replacement.
+pub(super) fn check_is_no_policy_class(name: &str) -> Result<(), String> {
+    if !["create.topic.policy.class.name", "alter.config.policy.class.name"].contains(&name) {
+        return Ok(());
+    }
+    Err(format!(
+        "The setting {name} is not supported, because Corelog runs no Java plugins. Remove it, and set the topic rules \
+         with `corelog cluster config set` before clients connect: {MIN_REPLICATION_FACTOR}, {MAX_PARTITIONS}, \
+         {NAME_PATTERN}, {RANGES}, {FORBIDDEN} and {PROTECTED_PATTERN}."
+    ))
+}
+
 /// Checks that `name` is a broker config. The keys that are named after flags must have been handled already.
 pub(super) fn check_broker_config(name: &str) -> Result<(), String> {
     if broker_configs::is_known(name) {
-        return Ok(());
+        return broker_configs::check_static(name);
     }
+    check_is_no_policy_class(name)?;
     Err(match suggest(name) {
         Some(flag) if flag == name || NOT_IN_FILE.contains(&flag.as_str()) => {
             format!("{name} is not a broker config; use the flag --{flag}.")

@@ -111,6 +111,7 @@ fn check_ignorable(name: &str, value: &str, variable: Option<&str>) -> Result<()
     {
         return Ok(());
     }
+    names::check_is_no_policy_class(name)?;
     if let Some(variable) = variable {
         critical::check_variable(variable, name)?;
     }

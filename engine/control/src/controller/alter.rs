@@ -8,12 +8,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use engine_metadata::configs::broker_configs::{self, BrokerValues, MIN_INSYNC_REPLICAS, UpdateMode};
 use engine_metadata::configs::resource_configs::{self, ResourceKind};
-use engine_metadata::configs::{self, ConfigType, MAX_VALUE_BYTES, dynamic_configs, effective, topic_configs};
+use engine_metadata::configs::{
+    self, ConfigType, MAX_VALUE_BYTES, dynamic_configs, effective, topic_configs, topic_policy,
+};
 use engine_metadata::cordon::{self, CORDONED_LOG_DIRS};
 use engine_metadata::records::MetadataRecord;
 use engine_metadata::{MetadataImage, features};
 use wire::protocol::{ApiError, ErrorCode, Uuid};
 
+use super::policy::Policy;
 use super::request::{ConfigChange, ConfigResource, Setting, occurrences};
 use super::{Context, mirrors, remote, schemas, topics};
 
@@ -46,13 +49,7 @@ pub(super) async fn incremental(
         target.check_dynamic(changes.iter().map(|change| (change.operation != DELETE, change.name.as_str())))?;
         changed(target, changes, &edited_bytes)
     };
-    let results = alter_each(context, resources, validate_only, checked_changes).await;
-    let accepted =
-        BTreeSet::from_iter(results.iter().filter(|(_, result)| result.is_ok()).map(|(resource, _)| resource));
-    for (resource, changes) in resources.iter().filter(|(resource, _)| !validate_only && accepted.contains(resource)) {
-        context.records.extend(repeated_durability(context.image, resource, changes));
-    }
-    results
+    alter_each(context, resources, validate_only, checked_changes, repeated_durability).await
 }
 
 /// Returns the record for a change that sets `durability` to its present value, on a topic that allows no receipts
@@ -84,19 +81,21 @@ pub(super) async fn replace(
         target.check_dynamic(configs.iter().map(|(name, _)| (true, name.as_str())))?;
         Ok(configs.iter().filter_map(|(name, value)| Some((name.clone(), value.clone()?))).collect())
     };
-    alter_each(context, resources, validate_only, replacement).await
+    alter_each(context, resources, validate_only, replacement, |_, _, _| None).await
 }
 
 /// Alters the configs of each resource, and returns one result per resource.
 ///
 /// `new_configs` computes the complete set of configs that a resource should have. That set is validated, and a
-/// metadata record is emitted for each value that changes.
+/// metadata record is emitted for each value that changes. `further_record` can add one for a value that stays.
 async fn alter_each<C>(
     context: &mut Context<'_>,
     resources: &[(ConfigResource, Vec<C>)],
     validate_only: bool,
     new_configs: impl Fn(&ConfigTarget<'_>, &[C]) -> Result<Configs, ApiError>,
+    further_record: fn(&MetadataImage, &ConfigResource, &[C]) -> Option<MetadataRecord>,
 ) -> Results {
+    let mut policy = Policy::new(context);
     let counts = occurrences(resources.iter().map(|(resource, _)| resource));
     let mut results: Results = Vec::with_capacity(counts.len());
     let mut reported = BTreeSet::new();
@@ -106,6 +105,13 @@ async fn alter_each<C>(
             1 => records(context, resource, |target| new_configs(target, changes)),
             _ if !reported.insert(resource) => continue,
             _ => Err(ApiError::new(ErrorCode::InvalidRequest, "Each resource must appear at most once.")),
+        };
+        let result = match result {
+            Ok(mut records) => {
+                records.extend(further_record(context.image, resource, changes));
+                policy.admit_configs(&records, context.yield_budget).await.map(|()| records)
+            }
+            Err(error) => Err(error),
         };
         let result = result.map(|records| {
             if !validate_only {
@@ -137,6 +143,11 @@ fn records(
     let mut records: Vec<_> = removed.map(|name| target.record(name, None)).collect();
     for (name, value) in configs.iter().filter(|(name, value)| target.current.get(*name) != Some(*value)) {
         check_length(value)?;
+        if let TargetKind::Broker(None) = target.kind {
+            topic_policy::check_level(context.image, name, value)
+                .and_then(|()| context.patterns.check_value(name, value))
+                .map_err(|reason| ApiError::new(ErrorCode::InvalidRequest, reason))?;
+        }
         records.push(target.record(name, Some(value)));
     }
     if let TargetKind::Topic(id) = target.kind {
@@ -255,6 +266,11 @@ impl<'a> ConfigTarget<'a> {
         if !per_broker.is_empty() {
             let reason = "Cannot update these configs at default cluster level, broker id must be specified";
             return Err(ApiError::new(ErrorCode::InvalidRequest, format!("{reason}: Set({per_broker})")));
+        }
+        let cluster_wide = named(&|is_set, update| is_set && broker.is_some() && update == UpdateMode::ClusterWide);
+        if !cluster_wide.is_empty() {
+            let reason = format!("Cannot set {cluster_wide} for one node. Set topic rules for the whole cluster.");
+            return Err(ApiError::new(ErrorCode::InvalidRequest, reason));
         }
         let is_own = broker.is_some() && changed.iter().any(|(_, name)| *name == MIN_INSYNC_REPLICAS);
         if is_own && self.has_eligible_leaders {

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use engine_metadata::configs::topic_policy::TopicRules;
 use engine_metadata::partitions::{NO_LEADER, PartitionState};
 use engine_metadata::{MetadataImage, MetadataRecord};
 use wire::protocol::{ApiError, ErrorCode, Uuid};
@@ -13,8 +14,8 @@ use super::brokers::{PARTITIONS_PER_COST, change_partitions};
 use super::handovers::NominationLimit;
 use super::operations::can_take_over;
 use super::partition_change::{PartitionChange, needs_unclean_election};
-use super::placement;
 use super::request::truncate_name;
+use super::{placement, policy};
 
 /// Maximum number of partitions moved to their preferred leader in one automatic rebalance.
 const MAX_PREFERRED_ELECTIONS: usize = 1_000;
@@ -85,7 +86,8 @@ pub(super) async fn reassign_all(
     reassignments: &[Reassignment],
     may_change_factor: bool,
 ) -> Vec<Result<(), ApiError>> {
-    let results = change_each(context, reassignments, |image, it| reassign(image, it, may_change_factor)).await;
+    let rules = TopicRules::of(context.image);
+    let results = change_each(context, reassignments, |image, it| reassign(image, &rules, it, may_change_factor)).await;
     let (image, mut pinned) = (context.image, BTreeMap::<Uuid, Vec<i32>>::new());
     for (it, _) in reassignments.iter().zip(&results).filter(|(_, result)| result.is_ok()) {
         context.yield_budget.spend(1).await;
@@ -227,6 +229,7 @@ pub fn elect(
 /// Fails if the partition is unknown, the target replicas are invalid, or the reassignment cannot be cancelled.
 pub(super) fn reassign(
     image: &MetadataImage,
+    rules: &TopicRules,
     reassignment: &Reassignment,
     may_change_factor: bool,
 ) -> Result<Option<MetadataRecord>, ApiError> {
@@ -255,6 +258,7 @@ pub(super) fn reassign(
                 let reason = format!("The replication factor is changed from {factor} to {}", replicas.len());
                 return Err(ApiError::new(ErrorCode::InvalidReplicationFactor, reason));
             }
+            policy::check_replicas(image, rules, known, state, replicas.len())?;
             change.reassigned_to(replicas)
         }
     };

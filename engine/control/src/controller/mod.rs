@@ -21,6 +21,7 @@ pub mod node_info;
 pub mod operations;
 mod partition_change;
 pub mod placement;
+mod policy;
 pub(crate) mod producer_ids;
 pub mod quotas;
 pub mod relaxed;
@@ -36,9 +37,11 @@ mod tokens;
 pub mod topics;
 pub mod voters;
 
+use std::rc::Rc;
 use std::sync::Arc;
 
 use engine_metadata::acls::Permission;
+use engine_metadata::configs::topic_policy::patterns::{CompilePattern, NO_PATTERNS, TopicPatterns};
 use engine_metadata::image::ApplyError;
 use engine_metadata::partitions::{NO_LEADER, PartitionState};
 use engine_metadata::{MetadataImage, MetadataRecord, Settings};
@@ -66,6 +69,7 @@ const FREE_INTERNAL_CONFIG_BYTES: usize = 4 << 10;
 pub(crate) struct Context<'a> {
     image: &'a MetadataImage,
     settings: &'a Settings,
+    patterns: &'a TopicPatterns,
     /// The ids of the registered brokers, sorted.
     brokers: Vec<i32>,
     limits: MetadataLimits,
@@ -168,13 +172,20 @@ pub struct Decision {
 pub struct Controller {
     image: Arc<MetadataImage>,
     settings: Arc<Settings>,
+    patterns: Rc<TopicPatterns>,
     limits: MetadataLimits,
 }
 
 impl Controller {
     /// Creates a controller with an empty image and no size limits.
     pub fn new(settings: Arc<Settings>) -> Controller {
-        Controller { image: Arc::default(), settings, limits: MetadataLimits::NONE }
+        let patterns = Rc::new(TopicPatterns::new(NO_PATTERNS));
+        Controller { image: Arc::default(), settings, patterns, limits: MetadataLimits::NONE }
+    }
+
+    /// Sets the compiler for the patterns of the topic rules.
+    pub(crate) fn set_pattern_compiler(&mut self, compile: CompilePattern) {
+        self.patterns = Rc::new(TopicPatterns::new(compile));
     }
 
     /// Sets the metadata size limits for later requests.
@@ -463,6 +474,7 @@ impl Controller {
         Context {
             image,
             settings,
+            patterns: &self.patterns,
             brokers,
             limits: self.limits,
             random,

@@ -559,7 +559,7 @@ impl ControllerRequest {
 
 /// Truncates a name for an error message to the maximum topic name length. A name in a request can be 32 KiB long and
 /// be repeated in a million errors.
-pub(super) fn truncate_name(name: &str) -> &str {
+pub(crate) fn truncate_name(name: &str) -> &str {
     &name[..name.floor_char_boundary(super::topics::MAX_NAME_BYTES)]
 }
 

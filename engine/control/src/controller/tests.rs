@@ -619,7 +619,13 @@ fn feature_level_requires_support_of_all_nodes() {
     cluster.controller.apply(&[&voters[..], &[disabled]].concat(), 2).expect("the records apply");
     let mut node_info = local_node_info(Version::LATEST, None);
     node_info.features.remove(SHARE_VERSION);
-    let announcement = node_info::NodeAnnouncement { id: 2, directory_id, address: "new:9093".to_owned(), node_info };
+    let announcement = node_info::NodeAnnouncement {
+        id: 2,
+        directory_id,
+        address: "new:9093".to_owned(),
+        node_info,
+        static_defaults: BTreeMap::new(),
+    };
     let wrong_directory = node_info::NodeAnnouncement { directory_id: Uuid([3; 16]), ..announcement.clone() };
     assert_eq!(cluster.decide(ControllerRequest::AnnounceNode(wrong_directory)).1, []);
     cluster.handle(ControllerRequest::AnnounceNode(announcement.clone()));
@@ -823,6 +829,7 @@ fn error_messages_truncate_long_names() {
         elections::elect(&image, elections::ElectionType::Preferred, &name, 0).map(drop),
         elections::reassign(
             &image,
+            &engine_metadata::configs::topic_policy::TopicRules::of(&image),
             &elections::Reassignment { topic: name.clone(), partition: 0, replicas: None },
             false,
         )

@@ -16,6 +16,7 @@ use engine_runtime::limits::INTERNAL_PARTITIONS;
 use engine_runtime::stats::limits::Limit;
 use wire::protocol::{ApiError, ErrorCode, Uuid};
 
+use super::policy::Policy;
 use super::request::{
     CreatedTopic, DeletedTopic, NewPartitions, NewTopic, NewTopicState, Setting, TopicName, occurrences,
 };
@@ -131,6 +132,7 @@ pub(super) async fn create(context: &mut Context<'_>, topics: &[NewTopic], valid
         return counts.keys().map(rejected).collect();
     }
     let mut budget = PartitionBudget::new(context);
+    let policy = Policy::new(context);
     let mut results = Vec::with_capacity(counts.len());
     let mut reported = BTreeSet::new();
     for topic in topics {
@@ -138,7 +140,7 @@ pub(super) async fn create(context: &mut Context<'_>, topics: &[NewTopic], valid
         let result = match counts[topic.name.as_str()] {
             1 => {
                 let topic = with_default_durability(context, topic);
-                create_one(context, &topic, None, validate_only, &mut budget)
+                create_one(context, &topic, Origin::Client(&policy), validate_only, &mut budget)
             }
             // Duplicates of a name share one result.
             _ if !reported.insert(&topic.name) => continue,
@@ -170,41 +172,58 @@ pub(super) fn restore(context: &mut Context<'_>, topic: &NewTopic, id: Uuid) -> 
             let more = NewPartitions { name: existing.name.clone(), count: topic.partitions, assignments: None };
             grow(context, &more, false, &mut budget)
         }
-        None => create_one(context, topic, Some(id), false, &mut budget).map(drop),
+        None => create_one(context, topic, Origin::Restore(id), false, &mut budget).map(drop),
     }
+}
+
+/// The party that creates a topic.
+#[derive(Clone, Copy)]
+pub(super) enum Origin<'a> {
+    /// A client, or a broker on its behalf. Only such a topic must satisfy the topic rules.
+    Client(&'a Policy<'a>),
+    Mirror,
+    /// A restore, which keeps this topic id.
+    Restore(Uuid),
 }
 
 pub(super) fn create_one(
     context: &mut Context<'_>,
     topic: &NewTopic,
-    id: Option<Uuid>,
+    origin: Origin<'_>,
     validate_only: bool,
     budget: &mut PartitionBudget,
 ) -> Result<NewTopicState, ApiError> {
     check_name_is_free(context, &topic.name)?;
-    create_with_free_name(context, topic, id, validate_only, budget)
+    create_with_free_name(context, topic, origin, validate_only, budget)
 }
 
 /// Like [`create_one`], for a name that no topic has once the records so far are applied.
 pub(super) fn create_with_free_name(
     context: &mut Context<'_>,
     topic: &NewTopic,
-    id: Option<Uuid>,
+    origin: Origin<'_>,
     validate_only: bool,
     budget: &mut PartitionBudget,
 ) -> Result<NewTopicState, ApiError> {
     let settings = settings(&topic.configs)?;
     // A restored topic has worked with its configs, although a default may have changed since they were validated.
-    match id {
-        None => remote::check_configs(context, &topic.name, &BTreeMap::new(), &settings)?,
-        Some(_) => remote::check_restored_configs(context, &topic.name, &settings)?,
+    match origin {
+        Origin::Client(_) | Origin::Mirror => remote::check_configs(context, &topic.name, &BTreeMap::new(), &settings)?,
+        Origin::Restore(_) => remote::check_restored_configs(context, &topic.name, &settings)?,
     }
     let replicas = placement::place_new_topic(context, topic)?;
+    if let Origin::Client(policy) = origin {
+        policy.check_new_topic(&topic.name, &replicas, &settings)?;
+    }
     let replication_factor = replicas[0].len();
     budget.reserve(context, &topic.name, replicas.len())?;
     let default_min = default_min_isr(replication_factor);
     let configs = describe::new_topic_entries(context.image, context.settings, &topic.name, &settings, default_min);
-    let id = if validate_only { Uuid::ZERO } else { id.unwrap_or_else(|| new_id(context)) };
+    let id = match origin {
+        _ if validate_only => Uuid::ZERO,
+        Origin::Restore(id) => id,
+        Origin::Client(_) | Origin::Mirror => new_id(context),
+    };
     let state = NewTopicState {
         id,
         partitions: i32::try_from(replicas.len()).expect("the partition count is within the per-request limit"),
@@ -292,7 +311,7 @@ fn push_partitions(context: &mut Context<'_>, topic_id: Uuid, first: usize, repl
     }
 }
 
-/// Deletes those of `topics` that exist and pass `check`.
+/// Deletes those of `topics` that exist, are not protected, and pass `check`.
 pub(super) async fn delete(
     context: &mut Context<'_>,
     topics: &[TopicName],
@@ -307,10 +326,14 @@ pub(super) async fn delete(
         let found = find(context, topic);
         let is_repeated = topic.name.as_deref().is_some_and(|name| names[name] > 1)
             || found.as_ref().is_ok_and(|(id, _)| ids[id] > 1);
+        let check = |id, name| {
+            context.patterns.check_unprotected(context.image, name, "deleted")?;
+            check(context.image, id)
+        };
         let result = match found {
             _ if !enabled => Err(ApiError::plain(ErrorCode::TopicDeletionDisabled)),
             _ if is_repeated => Err(ApiError::new(ErrorCode::InvalidRequest, "Duplicate topic name or id.")),
-            Ok((id, _)) => check(context.image, id).map(|()| {
+            Ok((id, ref name)) => check(id, name).map(|()| {
                 context.records.push(MetadataRecord::RemoveTopic { id });
                 context.records.extend(remote::on_topic_deleted(context, id));
                 context.records.extend(mirrors::on_topic_deleted(context, id));
@@ -346,6 +369,7 @@ pub(super) async fn create_partitions(
 ) -> Vec<(String, Result<(), ApiError>)> {
     let counts = occurrences(topics.iter().map(|topic| topic.name.as_str()));
     let mut budget = PartitionBudget::new(context);
+    let policy = Policy::new(context);
     let mut results: Vec<(String, Result<(), ApiError>)> = Vec::with_capacity(counts.len());
     let mut reported = BTreeSet::new();
     for topic in topics {
@@ -353,7 +377,10 @@ pub(super) async fn create_partitions(
         let result = match counts[topic.name.as_str()] {
             1 => {
                 let id = context.image.names.get(&topic.name).copied().unwrap_or(Uuid::ZERO);
+                let count = usize::try_from(topic.count).unwrap_or(0);
+                let is_increase = context.image.topics.get(&id).is_some_and(|it| count > it.partitions.len());
                 mirrors::check_is_not_copying(context, id, "add partitions")
+                    .and_then(|()| if is_increase { policy.check_partitions(&topic.name, count) } else { Ok(()) })
                     .and_then(|()| grow(context, topic, validate_only, &mut budget))
             }
             _ if !reported.insert(&topic.name) => continue,

@@ -12,10 +12,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use engine_metadata::configs::topic_policy::TopicRules;
 use engine_metadata::elections::Contest;
 use engine_metadata::records::encode_all;
 use engine_metadata::{MetadataDelta, MetadataImage, MetadataRecord, features};
-use engine_runtime::io::{Instant, Io, YieldBudget};
+use engine_runtime::io::{Instant, Io, WarningThrottle, YieldBudget};
 use engine_runtime::link::frame::Sender;
 use wire::protocol::{ApiError, ErrorCode};
 
@@ -25,6 +26,7 @@ use super::{QuorumError, decode_records};
 use crate::controller::brokers::Registration;
 use crate::controller::contests::CONTEST_TIMEOUT;
 use crate::controller::handovers::{HANDOVER_TIMEOUT, HandoverTimers};
+use crate::controller::request::truncate_name;
 use crate::controller::returning::ReturningBrokers;
 use crate::controller::sessions::{Admission, Sessions};
 use crate::controller::slow_brokers::SlowBrokerDetector;
@@ -35,6 +37,7 @@ use crate::controller::{Controller, ControllerReply, ControllerRequest, Decision
 const MAX_REQUESTS_PER_COMMIT: usize = 1024;
 /// Delay between two batches of leader moves in an automatic preferred leader rebalance.
 const REBALANCE_STEP: Duration = Duration::from_secs(1);
+const REFUSAL_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Identifies a controller request by its sending node and request number.
 pub(super) type Requester = (Sender, u64);
@@ -97,6 +100,7 @@ pub(super) struct QuorumController {
     has_new_verdict: bool,
     /// The metadata offset and the argument of the last [`ControllerRequest::RelieveLeaders`].
     relieved: Option<(i64, BTreeSet<i32>)>,
+    refusal_warnings: WarningThrottle,
 }
 
 impl QuorumController {
@@ -126,6 +130,7 @@ impl QuorumController {
             slow_brokers: SlowBrokerDetector::default(),
             has_new_verdict: false,
             relieved: None,
+            refusal_warnings: WarningThrottle::new(REFUSAL_WARNING_INTERVAL),
         }
     }
 
@@ -468,6 +473,23 @@ impl QuorumController {
         }
     }
 
+    /// Logs why the topic rules have refused a new topic. After an automatic creation, no client learns the reason.
+    fn warn_about_refused_topic(&self, image: &MetadataImage, reply: &ControllerReply) {
+        let ControllerReply::CreateTopics(topics) = reply else { return };
+        let mut errors = topics.iter().filter_map(|topic| Some((&topic.name, topic.result.as_ref().err()?)));
+        if TopicRules::exist_in(image)
+            && let Some((topic, error)) = errors.find(|(_, it)| it.error == ErrorCode::PolicyViolation)
+            && let Some(suppressed) = self.refusal_warnings.admit(self.io.now())
+        {
+            tracing::warn!(
+                topic = truncate_name(topic),
+                reason = error.message.as_deref(),
+                suppressed,
+                "refused to create a topic; create it within the topic rules, or change them"
+            );
+        }
+    }
+
     /// Handles a request and adds its records to `draft`, the Raft entry being built. Returns `None` if the request
     /// must be handled again for the next entry: this one is full, would get a second voter change, or has received
     /// only a part of the request's change.
@@ -480,6 +502,9 @@ impl QuorumController {
             draft.controller.handle(request, &mut || io.random_u64(), &yield_budget).await;
         if let Some(limit) = reached_limit {
             io.stats().limits[limit].count_reached(1);
+        }
+        if let (ControllerRequest::CreateTopics { validate_only: false, .. }, Some(reply)) = (request, &reply) {
+            self.warn_about_refused_topic(after.image(), reply);
         }
         let bytes = encode_all(&records);
         if bytes.len() > MAX_ENTRY_BYTES {

@@ -374,6 +374,7 @@ impl<'a> EventLoop<'a> {
         let io = self.io;
         let mut controller = Controller::new(self.config.settings.clone());
         controller.set_limits(self.config.limits);
+        controller.set_pattern_compiler(self.config.compile_pattern);
         let sessions = Sessions::new(io.now(), self.config.timing);
         let mut active = QuorumController::new(io, controller, sessions, self.config.is_single_node());
         log.take_snapshot().try_for_each(|part| active.receive_snapshot_part(part))?;

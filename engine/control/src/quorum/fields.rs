@@ -70,7 +70,14 @@ fields!(ConfigChange { name, operation, value });
 fields!(ConfigEntry { name, value, source, read_only, is_sensitive, kind, synonyms });
 fields!(ConfigSynonym { name, value, source });
 
-fields!(NodeAnnouncement { id, directory_id, address, node_info });
+fields!(NodeAnnouncement {
+    id,
+    directory_id,
+    address,
+    node_info,
+    #[since(V4)]
+    static_defaults
+});
 fields!(Heartbeat { broker, incarnation, echo, is_ready, is_stopping });
 fields!(Registration { broker, directories, suspect_logs, is_disk_replaced, recovered_ends });
 fields!(RecoveredEnds { ends });

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use engine_metadata::brokers::Broker;
+use engine_metadata::configs::topic_policy::patterns::CompilePattern;
 use engine_metadata::{MetadataDelta, MetadataImage, MetadataRecord, NewImage, Settings, random_id};
 use engine_runtime::io::local::{self, Notify};
 use engine_runtime::io::{Class, Instant, Io, LocalFuture, Stream};
@@ -115,6 +116,8 @@ pub struct MemberConfig {
     pub timing: SessionTiming,
     /// The limits on partition count and config size that this node enforces as the active controller.
     pub limits: MetadataLimits,
+    /// The compiler for the patterns of the topic rules.
+    pub compile_pattern: CompilePattern,
     /// Maximum number of connections on the cluster listener that have not authenticated yet.
     pub max_unauthenticated: usize,
     /// The metadata log is replaced by a snapshot after growing by this many bytes. `None` selects the default.

@@ -41,6 +41,7 @@ impl Node {
         self.crash(CrashKind::Kill);
         let address = SocketAddr::new(self.world.address(self.id), 9093);
         let config = MemberConfig {
+            compile_pattern: engine_metadata::configs::topic_policy::patterns::NO_PATTERNS,
             directory: DIRECTORY.into(),
             controllers: controllers.iter().map(|id| (*id, address.to_string())).collect(),
             bootstrap_servers: Vec::new(),

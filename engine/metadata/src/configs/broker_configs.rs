@@ -29,6 +29,8 @@ pub enum UpdateMode {
     Dynamic,
     /// Changeable at runtime, but only per broker (Kafka's `DynamicBrokerConfig.PerBrokerConfigs`).
     PerBroker,
+    /// Settable only at runtime, and only for the whole cluster, because all nodes must agree on the value.
+    ClusterWide,
 }
 
 /// The usual class for `authorizer.class.name`.
@@ -141,7 +143,23 @@ pub(crate) fn check(values: &BTreeMap<String, String>) -> Result<(), String> {
     if let Some(name) = values.keys().find(|name| !is_known(name)) {
         return Err(format!("Unknown broker config name: {name}"));
     }
+    values.keys().try_for_each(|name| check_static(name))?;
     check_dynamic(values)
+}
+
+/// Checks that the config `name` may be given at startup.
+///
+/// # Errors
+/// A message with the remedy.
+pub fn check_static(name: &str) -> Result<(), String> {
+    match find_ignoring_listener(name) {
+        Some(def) if def.update == UpdateMode::ClusterWide => Err(format!(
+            "{name} applies to the whole cluster, so one node's settings cannot have it. Remove it, start the node, \
+             and run `corelog cluster config set {}=VALUE`.",
+            def.config.name
+        )),
+        _ => Ok(()),
+    }
 }
 
 /// Pairs of static configs in which the first must not exceed the second (Kafka's `GroupCoordinatorConfig` and
@@ -331,6 +349,12 @@ impl Settings {
         Ok(Arc::new(settings))
     }
 
+    /// Returns the static configs that are defaults of topic configs.
+    pub fn topic_defaults(&self) -> BTreeMap<String, String> {
+        let defaults = self.static_configs.iter().filter(|(name, _)| topic_configs::find_by_synonym(name).is_some());
+        defaults.map(|(name, value)| (name.clone(), value.clone())).collect()
+    }
+
     /// Returns the newest version that this node may use: the build's latest, unless [`MAX_VERSION`] names another.
     pub fn max_version(&self) -> Version {
         let limit = self.static_configs.get(MAX_VERSION).and_then(|level| level.trim().parse().ok());
@@ -415,6 +439,12 @@ impl<'a> BrokerValues<'a> {
     pub fn with(mut self, is_own: bool, values: &'a BTreeMap<String, String>) -> BrokerValues<'a> {
         let source = if is_own { ConfigSource::DynamicBroker } else { ConfigSource::DynamicDefaultBroker };
         self.levels[usize::from(!is_own)] = Some(Level { source, values });
+        self
+    }
+
+    /// Returns this view with the static configs replaced by `values`.
+    pub(crate) fn with_static(mut self, values: Option<&'a BTreeMap<String, String>>) -> BrokerValues<'a> {
+        self.levels[2] = values.map(|values| Level { source: ConfigSource::StaticBroker, values });
         self
     }
 

@@ -4,6 +4,7 @@
 //! reported as sensitive, but have no effect.
 
 use super::broker_configs::{self, BrokerValues, UpdateMode};
+use super::topic_policy;
 
 /// The words with which Kafka 4.1's broker config names start, such as `log` in `log.retention.ms`. Sorted for binary
 /// search.
@@ -100,6 +101,7 @@ pub fn update_mode(name: &str) -> UpdateMode {
     };
     match broker_configs::find(name) {
         Some(_) if CLUSTER_LEVEL_LISTENER_CONFIGS.contains(&name) => UpdateMode::Dynamic,
+        Some(def) if def.update == UpdateMode::ClusterWide => UpdateMode::Fixed,
         Some(def) if def.update == UpdateMode::Fixed && name.starts_with("sasl.") => UpdateMode::Fixed,
         None if !is_custom(name) => UpdateMode::Fixed,
         _ => UpdateMode::PerBroker,
@@ -112,17 +114,21 @@ pub(crate) fn is_settable(name: &str, broker: Option<i32>) -> bool {
         UpdateMode::Fixed => false,
         UpdateMode::Dynamic => true,
         UpdateMode::PerBroker => broker.is_some(),
+        UpdateMode::ClusterWide => broker.is_none(),
     }
 }
 
 /// Returns true if the unknown broker config `name` may be stored as a user-defined config.
 ///
 /// Returns false in either of these cases:
-/// - The name starts like one of Kafka's own, for example with `log.`. It is then an unsupported config or a typo.
+/// - The name starts like one of Kafka's own, for example with `log.`, or like a topic rule. It is then an unsupported
+///   config or a typo.
 /// - The name is that of a SASL mechanism config, which may hold a password.
 fn is_custom(name: &str) -> bool {
     let first = name.split('.').next().unwrap_or_default();
-    KAFKA_CONFIG_PREFIXES.binary_search(&first).is_err() && !name.contains(".sasl.")
+    KAFKA_CONFIG_PREFIXES.binary_search(&first).is_err()
+        && !name.starts_with(topic_policy::PREFIX)
+        && !name.contains(".sasl.")
 }
 
 /// Validates a change of the effective broker configs from `current` to `updated`.

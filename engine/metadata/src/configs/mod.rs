@@ -10,6 +10,7 @@ pub mod effective;
 pub mod reference;
 pub mod resource_configs;
 pub mod topic_configs;
+pub mod topic_policy;
 
 use engine_runtime::link::field::variants;
 use wire::protocol::decoder::MAX_STRING_BYTES;
@@ -109,6 +110,12 @@ pub enum Constraint {
     ShareOffsetReset,
     /// A list of `listener:protocol`. The listener named `PLAINTEXT` must use the PLAINTEXT protocol.
     ProtocolMap,
+    /// A regular expression for topic names.
+    TopicPattern,
+    /// A list of `config=min..max` for topic configs.
+    ConfigRanges,
+    /// A list of `config=value` for topic configs.
+    ConfigValues,
 }
 
 /// The definition of a config.
@@ -229,6 +236,7 @@ impl ConfigDef {
     }
 
     fn check_list(&self, value: &str) -> Result<(), String> {
+        let invalid_element = |(element, reason): (&str, String)| self.invalid(&topic_policy::quote(element), &reason);
         match self.constraint {
             Constraint::ThrottledReplicas if !are_throttled_replicas(value) => self.invalid(
                 value,
@@ -239,6 +247,8 @@ impl ConfigDef {
                 ),
             ),
             Constraint::OneOf(_) => list(value).try_for_each(|element| self.check_text(element)),
+            Constraint::ConfigRanges => topic_policy::check_ranges(value).or_else(invalid_element),
+            Constraint::ConfigValues => topic_policy::check_forbidden(value).or_else(invalid_element),
             _ => Ok(()),
         }
     }
@@ -256,6 +266,9 @@ impl ConfigDef {
                 "Value must be 'latest', 'earliest' or of the format 'by_duration:<duration>', where the duration is \
                  in ISO8601 format",
             ),
+            Constraint::TopicPattern => {
+                topic_policy::patterns::check_text(value).or_else(|it| self.invalid(&topic_policy::quote(value), &it))
+            }
             Constraint::ProtocolMap => match list(value).find(|element| !is_mapped(element)) {
                 Some(element) => self.invalid(
                     element,

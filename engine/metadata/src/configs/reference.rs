@@ -14,7 +14,7 @@ pub struct ConfigReference {
     pub type_name: &'static str,
     /// The value that applies when the config is not set anywhere.
     pub default: Option<&'static str>,
-    /// Whether the config can change without a restart: `yes`, `no` or `per broker`.
+    /// Whether the config can change without a restart: `yes`, `no`, `per broker` or `cluster-wide`.
     pub dynamic: &'static str,
     /// The broker config that supplies the value when a topic or group has no override.
     pub inherits: Option<&'static str>,
@@ -41,6 +41,7 @@ fn row(def: ConfigDef, update: UpdateMode, inherits: Option<&'static str>) -> Co
         UpdateMode::Fixed => "no",
         UpdateMode::Dynamic => "yes",
         UpdateMode::PerBroker => "per broker",
+        UpdateMode::ClusterWide => "cluster-wide",
     };
     ConfigReference { name: def.name, type_name: def.kind.name(), default: def.default, dynamic, inherits }
 }

@@ -107,6 +107,25 @@ pub struct TopicConfigDef {
 }
 
 impl TopicConfigDef {
+    /// Returns true unless changing the config from `old` to `new` is known to keep all records. A missing value is
+    /// unknown if a broker config can provide it, and otherwise the default.
+    pub fn may_delete_records(&self, old: Option<&str>, new: Option<&str>) -> bool {
+        let default = self.config.default.filter(|_| self.synonyms().is_empty());
+        let [old, new] = [old, new].map(|value| value.or(default).map(str::trim));
+        // A negative limit is no limit.
+        let limit = |value: Option<&str>| Some(u64::try_from(value?.parse::<i64>().ok()?).unwrap_or(u64::MAX));
+        let is = |value: Option<&str>, text| value.is_some_and(|it| it.eq_ignore_ascii_case(text));
+        match self.deletes {
+            Deletes::Never | Deletes::OnlyLocalCopies => false,
+            Deletes::IfLowered | Deletes::IfLoweredAndCompacted => {
+                limit(new).is_none_or(|new| new < limit(old).unwrap_or(u64::MAX))
+            }
+            Deletes::IfChanged => new.is_none() || new != old,
+            Deletes::IfEnabled => !is(old, "true") && !is(new, "false"),
+            Deletes::IfDisabled => !is(old, "false") && !is(new, "true"),
+        }
+    }
+
     /// Returns the broker config that this topic config defines with [`define_broker_default`], if any.
     pub(super) fn broker_default(&self) -> Option<ConfigDef> {
         let Inheritance::Defined([Synonym { name, .. }]) = self.inheritance else { return None };

@@ -218,6 +218,14 @@ impl MetadataImage {
                 self.prune_node_info(*id);
             }
             MetadataRecord::NodeInfo { id, node_info } => self.node_infos.insert_mut(*id, node_info.clone()),
+            MetadataRecord::StaticDefaults { id, configs } => {
+                // A later release may accept values that this one cannot parse.
+                let mut configs = configs.clone();
+                configs.retain(|name, value| {
+                    broker_configs::check_dynamic(&[(name.clone(), value.clone())].into()).is_ok()
+                });
+                replace(&mut self.static_defaults, *id, configs);
+            }
             MetadataRecord::Acl { binding, removed: false } => self.acls.insert(binding),
             MetadataRecord::Acl { binding, removed: true } => self.acls.remove(binding),
             MetadataRecord::ClientQuota { entity, key, value } => {
@@ -244,6 +252,7 @@ impl MetadataImage {
     fn prune_node_info(&mut self, id: i32) {
         if !self.voters.contains_key(&id) && !self.brokers.contains_key(&id) {
             self.node_infos.remove_mut(&id);
+            self.static_defaults.remove_mut(&id);
         }
     }
 

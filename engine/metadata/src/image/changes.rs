@@ -63,6 +63,7 @@ impl MetadataDelta {
             | MetadataRecord::DeletedName { .. }
             | MetadataRecord::Voter { .. }
             | MetadataRecord::NodeInfo { .. }
+            | MetadataRecord::StaticDefaults { .. }
             | MetadataRecord::ProducerIds { .. }
             | MetadataRecord::SchemaIds(_)
             | MetadataRecord::Acl { .. }

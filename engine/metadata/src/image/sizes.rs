@@ -87,6 +87,7 @@ impl MetadataImage {
             | MetadataRecord::UnregisterBroker { .. }
             | MetadataRecord::Voter { .. }
             | MetadataRecord::NodeInfo { .. }
+            | MetadataRecord::StaticDefaults { .. }
             | MetadataRecord::RemotePointer { .. }
             | MetadataRecord::RemoteOwner { .. }
             | MetadataRecord::RemotePurge { .. }

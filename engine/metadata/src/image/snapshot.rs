@@ -51,6 +51,7 @@ impl MetadataImage {
             voters,
             removed_controllers,
             node_infos,
+            static_defaults,
             cluster_configs,
             broker_configs,
             next_producer_id,
@@ -83,6 +84,11 @@ impl MetadataImage {
         );
         records.extend(
             node_infos.iter().map(|(id, node_info)| MetadataRecord::NodeInfo { id: *id, node_info: node_info.clone() }),
+        );
+        records.extend(
+            static_defaults
+                .iter()
+                .map(|(&id, configs)| MetadataRecord::StaticDefaults { id, configs: configs.clone() }),
         );
         for (broker, values) in broker_configs {
             records.extend(broker_records(Some(*broker), values));

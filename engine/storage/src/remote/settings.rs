@@ -15,8 +15,8 @@ use engine_metadata::records::encode_all;
 use serde::{Deserialize, Serialize};
 use wire::protocol::decoder::MAX_STRING_BYTES;
 
-/// The beginnings of the names of the dynamic cluster-wide configs that a backup may carry. None of these decides who
-/// may connect or act, holds a secret, or names a file or a class.
+/// The beginnings of the names of the dynamic cluster-wide configs that a backup may carry. None of these decides which
+/// user may connect or act, holds a secret, or names a file or a class.
 const PORTABLE_CONFIGS: &[&str] = &[
     "auto.balancer.",
     "auto.broker.degrade.",
@@ -36,6 +36,7 @@ const PORTABLE_CONFIGS: &[&str] = &[
     "producer.id.",
     "remote.",
     "replica.alter.",
+    "topic.policy.",
     "transaction.partition.",
     "unclean.leader.",
 ];
@@ -89,7 +90,8 @@ pub fn shorten(text: &str) -> &str {
 
 fn is_portable(config: &str) -> bool {
     PORTABLE_CONFIGS.iter().any(|prefix| config.starts_with(prefix))
-        && broker_configs::find(config).is_some_and(|def| def.update == UpdateMode::Dynamic)
+        && broker_configs::find(config)
+            .is_some_and(|def| matches!(def.update, UpdateMode::Dynamic | UpdateMode::ClusterWide))
 }
 
 /// Checks that a backup may carry `record`, whatever the state of the cluster that restores it.

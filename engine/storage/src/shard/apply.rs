@@ -173,7 +173,8 @@ impl Shard {
         let snapshot_bytes = image.setting_bytes + image.name_bytes + image.partition_count * PARTITION_RECORD_BYTES;
         let raft_bytes = if self.context.is_clustered { 2 * snapshot_bytes } else { 0 };
         let metadata_bytes = (image_bytes + raft_bytes) / self.context.shards;
-        self.partition_memory.borrow_mut().force_resize(partition_bytes + metadata_bytes);
+        let pattern_bytes = self.context.topic_patterns.protection_bytes(image);
+        self.partition_memory.borrow_mut().force_resize(partition_bytes + metadata_bytes + pattern_bytes);
     }
 
     fn apply_partition(&self, image: &MetadataImage, topic: &Topic, config: &TopicConfig, id: PartitionId) {

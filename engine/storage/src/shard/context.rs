@@ -8,6 +8,7 @@ pub(super) mod clock;
 pub mod node_events;
 pub mod rate_limits;
 pub mod remote_tier;
+pub mod topic_patterns;
 pub mod transaction_ends;
 pub(super) mod upcalls;
 
@@ -19,6 +20,7 @@ use std::time::Duration;
 
 use clock::SteadyClock;
 use engine_coordinator::fetching::watch::Marks;
+use engine_metadata::configs::topic_policy::patterns::TopicPatterns;
 use engine_metadata::partitions::PartitionState;
 use engine_metadata::{MetadataImage, Settings};
 use engine_runtime::io::local::Notify;
@@ -74,6 +76,7 @@ pub(crate) struct ShardContext {
     pub(super) shutdown_step: Cell<ShutdownStep>,
     /// The names of the mirrors that run and have found no damage of their source (mirroring M26).
     pub(super) undamaged_mirrors: RefCell<BTreeSet<String>>,
+    pub(super) topic_patterns: TopicPatterns,
 }
 
 /// The effect that the controlled shutdown of a broker in a cluster has on producers so far.
@@ -91,6 +94,12 @@ impl ShardContext {
     /// Returns the latest metadata image that this shard has applied.
     pub(super) fn image(&self) -> Arc<MetadataImage> {
         self.image.borrow().clone()
+    }
+
+    /// Returns true if a topic rule lets only retention delete the records of the partition.
+    pub(super) fn is_protected(&self, id: PartitionId) -> bool {
+        let image = self.image.borrow();
+        image.topics.get(&id.topic_id).is_some_and(|topic| self.topic_patterns.is_protected(&image, &topic.name))
     }
 
     /// Returns true if this broker's slot for a partition leads to this shard.

@@ -30,6 +30,7 @@ use context::clock::SteadyClock;
 use context::node_events::{NodeEvents, NodeWarning};
 use context::rate_limits::NodeRateLimiters;
 use context::remote_tier::RemoteTier;
+use context::topic_patterns::COMPILE_PATTERN;
 use context::transaction_ends::TransactionEnds;
 use context::upcalls::{AppendCapacity, ReplicaEvents, RequestRouter, Upcall};
 use coordinator::Coordinators;
@@ -43,6 +44,7 @@ use disk::max_disk::{MaxDisk, MaxDiskEnforcer};
 use disk::removal::Removal;
 use disk::repairs::Repairs;
 use disk::{JournalDisk, LogStore};
+use engine_metadata::configs::topic_policy::patterns::TopicPatterns;
 use engine_metadata::image::LocalImage;
 use engine_metadata::partitions::NO_LEADER;
 use engine_metadata::{MetadataDelta, MetadataImage, Settings};
@@ -269,6 +271,7 @@ impl Shard {
             transaction_ends: start.transaction_ends,
             pause_ended: Notify::default(),
             undamaged_mirrors: RefCell::default(),
+            topic_patterns: TopicPatterns::new(COMPILE_PATTERN),
             shutdown_step: Cell::default(),
             io: start.io,
             settings: start.settings,

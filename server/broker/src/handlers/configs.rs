@@ -8,7 +8,7 @@ use engine_control::controller::describe::{ConfigEntry, describe as describe_res
 use engine_control::controller::request::{ConfigChange, ConfigResource};
 use engine_control::controller::{ControllerReply, ControllerRequest};
 use engine_metadata::configs::broker_configs::listener_prefix;
-use engine_metadata::configs::{MAX_VALUE_BYTES, config_docs};
+use engine_metadata::configs::{MAX_VALUE_BYTES, config_docs, topic_policy};
 use engine_metadata::image::MetadataImage;
 use engine_runtime::io::{BYTES_COPIED_PER_COST, YieldBudget};
 use wire::protocol::messages::describe_configs::{
@@ -359,7 +359,10 @@ async fn check_effects(
         yield_budget.spend(1).await;
         let image = broker.image();
         let node = LocalNode { id: broker.node_id(), security: &broker.config.security, image: &image };
-        value.map_or(Ok(()), |value| node.check_dynamic(id, name, value))?;
+        let Some(value) = value else { continue };
+        node.check_dynamic(id, name, value)?;
+        // The controller checks this too, but one of the previous release would store a rule as a custom config.
+        topic_policy::check_level(&image, name, value)?;
     }
     Ok(())
 }

@@ -8,6 +8,7 @@ use engine_control::controller::request::NewTopic;
 use engine_control::controller::{ControllerReply, ControllerRequest, topics as topic_rules};
 use engine_coordinator::CoordinatorKind;
 use engine_metadata::brokers::{Endpoint, EndpointType};
+use engine_metadata::configs::topic_policy::TopicRules;
 use engine_metadata::image::{MetadataImage, Topic};
 use engine_metadata::is_internal;
 use engine_metadata::partitions::{NO_LEADER, PartitionState};
@@ -278,7 +279,10 @@ async fn auto_create_topics(
     let rejected = created.into_iter().filter_map(|created| Some((created.name, created.result.err()?.error)));
     let rejected: Vec<_> = rejected.collect();
     quota.settle(rejected.iter().map(|_| partitions));
-    Ok(rejected.into_iter().filter(|(_, error)| *error != ErrorCode::TopicAlreadyExists).chain(denied).collect())
+    // As with Kafka's policy plugins, a topic that the rules refuse stays unknown. The controller logs the reason.
+    let has_rules = TopicRules::exist_in(image);
+    let is_hidden = |error| error == ErrorCode::TopicAlreadyExists || has_rules && error == ErrorCode::PolicyViolation;
+    Ok(rejected.into_iter().filter(|(_, error)| !is_hidden(*error)).chain(denied).collect())
 }
 
 /// Returns the missing topics that the client may create, and those that it may only describe.

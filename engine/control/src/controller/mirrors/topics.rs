@@ -12,7 +12,7 @@ use engine_runtime::link::field::fields;
 use wire::protocol::{ApiError, ErrorCode, Uuid};
 
 use super::{Outcome, epoch_ahead_of, invalid, new_epoch};
-use crate::controller::topics::{self, PartitionBudget};
+use crate::controller::topics::{self, Origin, PartitionBudget};
 use crate::controller::{Context, NewPartitions, NewTopic, alter, remote};
 
 /// A topic as a round has found it on the source.
@@ -116,8 +116,8 @@ fn create(
         configs: configs.map(|(name, value)| (name.clone(), Some(value.clone()))).collect(),
     };
     let created = match replaced {
-        Some(_) => topics::create_with_free_name(context, &topic, None, false, budget),
-        None => topics::create_one(context, &topic, None, false, budget),
+        Some(_) => topics::create_with_free_name(context, &topic, Origin::Mirror, false, budget),
+        None => topics::create_one(context, &topic, Origin::Mirror, false, budget),
     };
     let topic_id = created?.id;
     start_epochs(&mut context.records[first_record..], source);
@@ -180,6 +180,8 @@ pub(super) fn attach(
     {
         return Err(invalid(format!("The topic {} must have read.only=true, and must be no copy.", topic.name)));
     }
+    // The source's log start and configs would decide which records stay.
+    context.patterns.check_unprotected(image, &topic.name, "attached to a mirror")?;
     if topic.partitions.len() > cuts.len().min(source.leader_epochs.len()) {
         return Err(invalid(format!("The topic {} has partitions that the source has not copied.", topic.name)));
     }

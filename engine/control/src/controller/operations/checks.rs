@@ -1,10 +1,12 @@
 //! The conditions for starting an operation that depend on the metadata alone.
 
 use engine_metadata::MetadataImage;
+use engine_metadata::configs::topic_policy::TopicRules;
 use engine_metadata::operations::{Goal, Operation};
 use wire::protocol::{ApiError, ErrorCode};
 
 use super::api::MAX_TOPICS;
+use crate::controller::policy;
 use crate::controller::request::truncate_name;
 
 pub(super) fn invalid(reason: String) -> ApiError {
@@ -39,7 +41,15 @@ pub(super) fn check_start(image: &MetadataImage, goal: &Goal, is_automatic: bool
     match goal {
         Goal::Drain { node } | Goal::Decommission { node } => check_node(image, *node, goal)?,
         Goal::Rebalance => {}
-        Goal::SetReplicas { topics, .. } => check_topics(image, topics)?,
+        Goal::SetReplicas { topics, replicas } => {
+            check_topics(image, topics)?;
+            let rules = TopicRules::of(image);
+            for topic in topics.iter().filter_map(|name| image.topic(name)) {
+                let largest = topic.partitions.iter().max_by_key(|state| state.replication_factor());
+                largest
+                    .map_or(Ok(()), |it| policy::check_replicas(image, &rules, topic, it, usize::from(*replicas)))?;
+            }
+        }
     }
     let is_conflict = |running: &&Operation| {
         let is_replaced = running.definition.cause.is_some() && !is_automatic;

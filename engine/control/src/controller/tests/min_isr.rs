@@ -30,8 +30,13 @@ impl Cluster {
     fn start_node(&mut self, id: i32, settings: &[(&str, i16)]) {
         let mut info = local_node_info(Version::LATEST, None);
         info.static_min_isr.extend(settings.iter().map(|(name, value)| ((*name).to_owned(), *value)));
-        let announcement =
-            node_info::NodeAnnouncement { id, directory_id: DIRECTORY, address: format!("n{id}:1"), node_info: info };
+        let announcement = node_info::NodeAnnouncement {
+            id,
+            directory_id: DIRECTORY,
+            address: format!("n{id}:1"),
+            node_info: info,
+            static_defaults: BTreeMap::new(),
+        };
         self.handle(ControllerRequest::AnnounceNode(announcement));
     }
 

@@ -2,9 +2,9 @@
 
 use engine_runtime::version::Version;
 
-use super::UpdateMode::{self, Dynamic, Fixed, PerBroker};
+use super::UpdateMode::{self, ClusterWide, Dynamic, Fixed, PerBroker};
 use super::{ABSENT_NODES, BrokerConfigDef, MAX_VERSION, STANDARD_AUTHORIZER};
-use crate::configs::{ConfigDef, ConfigType as T, Constraint as V, Description, configs};
+use crate::configs::{ConfigDef, ConfigType as T, Constraint as V, Description, configs, topic_policy};
 
 /// The only accepted value of `metric.reporters`.
 const JMX_REPORTER: &str = "org.apache.kafka.common.metrics.JmxReporter";
@@ -692,7 +692,7 @@ pub const INTERNAL_CONFIGS: &[BrokerConfigDef] = configs! {
     /// The maximum rate at which partitions are moved between data directories, in bytes per second.
     supported("replica.alter.log.dirs.io.max.bytes.per.second", T::Long, Some("9223372036854775807"), V::AtLeast(0),
         Dynamic),
-    /// The OAuth token claim that holds the principal if the token lacks the claim of sasl.oauthbearer.sub.claim.name.
+    /// The OAuth token claim that holds the principal if the token omits the claim of sasl.oauthbearer.sub.claim.name.
     supported("sasl.oauthbearer.fallback.sub.claim.name", T::String, None, V::Any, Fixed),
     /// The OAuth token claim that lists the user's groups: a name, or a path such as $.realm_access.roles. The ACLs for
     /// Group:NAME then apply to the user. Set it for all OAuth listeners of all nodes.
@@ -705,6 +705,21 @@ pub const INTERNAL_CONFIGS: &[BrokerConfigDef] = configs! {
     supported("share.coordinator.cold.partition.snapshot.interval.ms", T::Int, Some("300000"), V::AtLeast(1), Fixed),
     /// The interval at which obsolete records are pruned from the share group state topic.
     supported("share.coordinator.state.topic.prune.interval.ms", T::Int, Some("300000"), V::AtLeast(1), Fixed),
+    /// A topic rule: the values that topic configs must not get, such as
+    /// unclean.leader.election.enable=true,durability=relaxed.
+    supported(topic_policy::FORBIDDEN, T::List, None, V::ConfigValues, ClusterWide),
+    /// A topic rule: the ranges of numeric topic configs, such as
+    /// retention.ms=3600000..2592000000,min.insync.replicas=2.. with both ends included. A retention of -1 is infinite.
+    supported(topic_policy::RANGES, T::List, None, V::ConfigRanges, ClusterWide),
+    /// A topic rule: the most partitions that one topic may get.
+    supported(topic_policy::MAX_PARTITIONS, T::Int, None, V::AtLeast(1), ClusterWide),
+    /// A topic rule: the fewest replicas with which a topic may be created, or to which it may be reduced.
+    supported(topic_policy::MIN_REPLICATION_FACTOR, T::Short, None, V::AtLeast(1), ClusterWide),
+    /// A topic rule: a regular expression that the whole name of a new topic must match.
+    supported(topic_policy::NAME_PATTERN, T::String, None, V::TopicPattern, ClusterWide),
+    /// A topic rule: a regular expression for the whole names of the topics that cannot be deleted or trimmed, and
+    /// whose retention cannot be shortened.
+    supported(topic_policy::PROTECTED_PATTERN, T::String, None, V::TopicPattern, ClusterWide),
     /// The interval between checks for unclean elections. Corelog checks after every change of brokers or configs.
     ignored("unclean.leader.election.interval.ms", T::Long, Some("300000"), V::AtLeast(1), Fixed),
     /// Whether API versions that are still in development are served.

@@ -11,6 +11,7 @@ use engine_control::controller::quotas::QuotaAlteration;
 use engine_control::controller::{ConfigChange, ConfigResource, ControllerReply, ControllerRequest, acls};
 use engine_metadata::acls::{CLUSTER_NAME, Operation, Permission, ResourceType};
 use engine_metadata::configs::resource_configs::ResourceKind;
+use engine_metadata::configs::topic_policy;
 use engine_metadata::{MetadataImage, MetadataRecord, is_internal};
 use engine_runtime::io::{BYTES_PER_COST, YieldBudget};
 use engine_storage::remote::backup::{Milestone, Progress};
@@ -86,6 +87,8 @@ pub(super) enum Batch {
     /// These come first, so that an incomplete restore allows no more than a complete one.
     DenyAcls,
     AllowAcls,
+    /// The topic rules, by position. They come last, because they could reject a restored default.
+    TopicRules(usize),
 }
 
 fn resource_of(record: &MetadataRecord) -> ConfigResource {
@@ -110,6 +113,9 @@ pub(super) fn batches(records: Vec<MetadataRecord>) -> BTreeMap<Batch, Vec<Metad
             MetadataRecord::Acl { binding, .. } if binding.rule.permission == Permission::Deny => Batch::DenyAcls,
             MetadataRecord::Acl { .. } => Batch::AllowAcls,
             MetadataRecord::ClientQuota { entity, .. } => Batch::Quotas(next(&mut entities, entity.clone())),
+            MetadataRecord::BrokerConfig { name, .. } if name.starts_with(topic_policy::PREFIX) => {
+                Batch::TopicRules(next(&mut resources, resource_of(&record)))
+            }
             _ => Batch::Configs(next(&mut resources, resource_of(&record))),
         };
         batches.entry(batch).or_default().push(record);

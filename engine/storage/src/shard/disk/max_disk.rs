@@ -13,6 +13,7 @@
 //! Invariants:
 //! - Records are deleted only as far as the usage would exceed the mark after all harmless remedies have finished.
 //! - A topic without a retention limit loses no record, nor does a mirror's copy unless its source is undamaged.
+//! - A protected topic loses no record.
 //! - An only copy of records is deleted only as far as the usage would exceed the mark without those partitions.
 //! - No copy is admitted before the other files have been measured.
 //! - Plans, the check during a move and the pause of a copy all use `LimitUsage::space_for_replicas`.
@@ -202,6 +203,7 @@ fn may_delete_records(context: &ShardContext, id: PartitionId) -> bool {
     let is_expendable =
         |it: &Partition| it.log.borrow().config().retention.is_limited() || has_undamaged_source(context, id);
     context.partitions.borrow().get(&id).is_some_and(|it| it.allows_disk_limit_deletion() && is_expendable(it))
+        && !context.is_protected(id)
 }
 
 #[derive(Default, Clone, Copy)]
@@ -525,7 +527,8 @@ impl MaxDiskEnforcer {
                 mirrored_bytes = usage.mirrored,
                 "--max-disk is reached and no segment can be deleted; rejecting produce requests until space is \
                  available. Raise --max-disk, or delete topics or records; `corelog explain` names the largest \
-                 topics. Topics without a retention limit keep their records, and so do the copies of a mirror if \
+                 topics. Protected topics (topic.policy.protected.pattern) keep their records. \
+                 Topics without a retention limit keep their records, and so do the copies of a mirror if \
                  they are compacted, stopped or paused, or their source is damaged. Active segments are not deleted, \
                  so a smaller segment.bytes may also help. For tiered topics, see `corelog remote status`"
             ),

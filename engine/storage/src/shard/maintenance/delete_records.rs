@@ -50,7 +50,16 @@ impl RecordDeleter {
         let yield_budget = YieldBudget::new(&self.context.io);
         for (id, offset) in &request.parts {
             yield_budget.spend(1).await;
-            let new_start = |partition: &Partition| partition.check_delete_offset(*offset);
+            let new_start = |partition: &Partition| {
+                // A partition of a topic that the shard is still applying may be protected too.
+                if !self.context.image.borrow().topics.contains_key(&id.topic_id) {
+                    return Err(ErrorCode::NotLeaderOrFollower);
+                }
+                if self.context.is_protected(*id) {
+                    return Err(ErrorCode::PolicyViolation);
+                }
+                partition.check_delete_offset(*offset)
+            };
             pending.push(self.begin_delete(*id, request.deadline, new_start).await);
         }
         let mut results = Vec::with_capacity(pending.len());

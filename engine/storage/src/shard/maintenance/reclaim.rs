@@ -84,8 +84,10 @@ impl SpaceReclaimer {
             let partitions = self.context.partitions.borrow();
             let partition = partitions.get(&id).filter(|it| it.is_assigned())?;
             let log = partition.log.borrow();
-            let is_copy =
-                !log.is_tiered() && partition.allows_disk_limit_deletion() && has_undamaged_source(&self.context, id);
+            let is_copy = !log.is_tiered()
+                && partition.allows_disk_limit_deletion()
+                && has_undamaged_source(&self.context, id)
+                && !self.context.is_protected(id);
             let is_relevant = is_copy
                 || log.is_tiered()
                 || partition.is_internal() && log.disk_usage().sealed_bytes_below(i64::MAX) > 0;

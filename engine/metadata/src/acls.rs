@@ -3,6 +3,7 @@
 //! An ACL binds a rule (principal, host, operation, permission) to a resource pattern. [`Acls::authorize`] considers
 //! exactly the stored ACLs. Super users and the default for resources without ACLs are left to the authorizer.
 
+mod groups;
 mod host;
 mod writers;
 
@@ -12,6 +13,8 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use engine_runtime::link::field::{fields, sent_as, variants};
+use groups::is_group_name;
+pub use groups::{GROUP_PREFIX, UserGroups};
 pub use host::Host;
 use writers::TopicWriters;
 
@@ -24,6 +27,8 @@ pub(crate) const WILDCARD: &str = "*";
 pub const CLUSTER_NAME: &str = "kafka-cluster";
 /// The wildcard principal, which matches every user.
 pub(crate) const ANY_USER: &str = "User:*";
+/// The config of a listener that gives its OAuth clients groups.
+pub const GROUPS_CLAIM_CONFIG: &str = "sasl.oauthbearer.groups.claim.name";
 /// The largest set of ACL rules that is searched linearly. Up to this size, that is faster than a lookup by principal.
 const MAX_LINEAR_SCAN_RULES: usize = 8;
 
@@ -143,7 +148,7 @@ sent_as!(PatternType: i8, |it| it.code(), PatternType::from_code);
 /// Allows or denies an operation for a principal and host (Kafka's `AccessControlEntry`).
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AclRule {
-    /// The principal as `Type:name`. `User:*` matches every user.
+    /// The principal as `Type:name`. `User:*` matches every user, and `Group:NAME` the members of a group.
     pub principal: String,
     /// The client's IP address, or `*` for any.
     pub host: String,
@@ -173,8 +178,11 @@ pub enum Defect {
     #[error("its host is not a valid address range")]
     MalformedRange,
     /// Another broker may assign such principals, for example roles.
-    #[error("every client has a principal of the type User")]
+    #[error("its principal has neither the type User nor the type Group")]
     PrincipalType,
+    /// The principal is `Group:*` or `Group:`.
+    #[error("its principal names no group, and only User:* is a wildcard")]
+    NoGroupName,
     /// Kafka stores such a host too, and never matches it.
     #[error("its host is not an IP address, an address range or *")]
     NotAnAddress,
@@ -187,9 +195,11 @@ impl Defect {
     }
 
     fn of_parsed(principal: &str, host: Host) -> Option<Defect> {
+        let group = principal.strip_prefix(GROUP_PREFIX);
         match host {
             Host::MalformedRange => Some(Defect::MalformedRange),
-            _ if !principal.starts_with("User:") => Some(Defect::PrincipalType),
+            _ if group.is_none() && !principal.starts_with("User:") => Some(Defect::PrincipalType),
+            _ if group.is_some_and(|name| !is_group_name(name)) => Some(Defect::NoGroupName),
             Host::Other => Some(Defect::NotAnAddress),
             _ => None,
         }
@@ -198,9 +208,14 @@ impl Defect {
 
 impl AclRule {
     /// Returns a rule that sorts before all others of `principal`.
-    fn first_of(principal: &str) -> AclRule {
-        let principal = principal.to_owned();
+    fn first_of(principal: impl Into<String>) -> AclRule {
+        let principal = principal.into();
         AclRule { principal, host: String::new(), operation: Operation::All, permission: Permission::Deny }
+    }
+
+    /// Returns true if the principal is a group. Such a rule applies only where a listener has [`GROUPS_CLAIM_CONFIG`].
+    pub fn is_for_group(&self) -> bool {
+        self.principal.starts_with(GROUP_PREFIX)
     }
 
     /// Returns true if the rule allows access from an address range, which has no effect at level 1.
@@ -315,7 +330,7 @@ pub enum Decision {
     NoAcl,
 }
 
-/// The client being authorized.
+/// A user at an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Subject<'a> {
     /// The client's principal, as `Type:name`.
@@ -329,21 +344,61 @@ type RulesByName = Map<String, Arc<Rules>>;
 /// The rules of one resource pattern, each with its parsed host.
 type Rules = BTreeMap<AclRule, Host>;
 
-/// A [`Subject`] in the form that rules are matched against.
-#[derive(Clone, Copy)]
-struct Client<'a> {
-    subject: Subject<'a>,
+/// The client being authorized: a [`Subject`] with its groups, in the form that rules are matched against.
+#[derive(Debug, Clone, Copy)]
+pub struct Requester<'a> {
+    /// The user and its address.
+    pub subject: Subject<'a>,
+    groups: &'a UserGroups,
     address: Option<IpAddr>,
 }
 
-impl<'a> Client<'a> {
-    fn new(subject: Subject<'a>) -> Client<'a> {
-        Client { subject, address: address(subject.host) }
+impl<'a> From<Subject<'a>> for Requester<'a> {
+    /// Returns a requester without groups.
+    fn from(subject: Subject<'a>) -> Requester<'a> {
+        Requester::new(subject, UserGroups::NONE)
+    }
+}
+
+impl<'a> Requester<'a> {
+    /// Creates the requester for a member of `groups`.
+    pub fn new(subject: Subject<'a>, groups: &'a UserGroups) -> Requester<'a> {
+        Requester { subject, groups, address: address(subject.host) }
     }
 
     fn is_subject_of(self, rule: &AclRule, host: Host) -> bool {
-        let is_principal = rule.principal == self.subject.principal || rule.principal == ANY_USER;
+        let principal = &rule.principal;
+        let is_principal =
+            principal == self.subject.principal || principal == ANY_USER || self.groups.has_principal(principal);
         is_principal && (host.matches(self.address, rule.permission) || rule.host == self.subject.host)
+    }
+
+    /// Returns the entries for the requester's principal, for every user, and for its groups. `from` iterates over a
+    /// map that is sorted by principal, starting at a key.
+    ///
+    /// The groups are sorted too, so the search skips forward in both lists in turn. It looks up the map at most once
+    /// for each group, and once for each group that the map names, whichever is less.
+    fn rules<'r, V: 'r, I: Iterator<Item = (&'r AclRule, &'r V)>>(
+        self,
+        from: impl Fn(AclRule) -> I + Copy,
+    ) -> impl Iterator<Item = (&'r AclRule, &'r V)> {
+        let of_user = [self.subject.principal, ANY_USER].into_iter().flat_map(move |principal| {
+            from(AclRule::first_of(principal)).take_while(move |(rule, _)| rule.principal == principal)
+        });
+        let from_group = move |name: &str| from(AclRule::first_of([GROUP_PREFIX, name].concat()));
+        let mut entries = self.groups.iter().next().map(from_group);
+        let of_groups = std::iter::from_fn(move || {
+            loop {
+                let (rule, value) = entries.as_mut()?.next()?;
+                let named = rule.principal.strip_prefix(GROUP_PREFIX)?;
+                let own = self.groups.first_from(named)?;
+                if own == named {
+                    return Some((rule, value));
+                }
+                entries = Some(from_group(own));
+            }
+        });
+        of_user.chain(of_groups)
     }
 }
 
@@ -354,6 +409,7 @@ pub struct Acls {
     writers: TopicWriters,
     count: usize,
     defect_count: usize,
+    group_count: usize,
 }
 
 impl Acls {
@@ -365,6 +421,11 @@ impl Acls {
     /// Returns true if there are no ACLs.
     pub fn is_empty(&self) -> bool {
         self.count == 0
+    }
+
+    /// Returns the number of ACLs whose principal is a group.
+    pub fn group_count(&self) -> usize {
+        self.group_count
     }
 
     /// Returns the number of ACLs that have a [`Defect`].
@@ -428,6 +489,7 @@ impl Acls {
         if Arc::make_mut(rules).insert(binding.rule.clone(), host).is_none() {
             self.writers.insert(binding, host);
             self.count += 1;
+            self.group_count += usize::from(binding.rule.is_for_group());
             self.defect_count += usize::from(Defect::of_parsed(&binding.rule.principal, host).is_some());
         }
     }
@@ -440,6 +502,7 @@ impl Acls {
         if let Some(host) = Arc::make_mut(rules).remove(&binding.rule) {
             self.writers.remove(binding);
             self.count -= 1;
+            self.group_count -= usize::from(binding.rule.is_for_group());
             self.defect_count -= usize::from(Defect::of_parsed(&binding.rule.principal, host).is_some());
         }
         if rules.is_empty() {
@@ -447,9 +510,15 @@ impl Acls {
         }
     }
 
-    /// Evaluates whether `subject` may perform `operation` on the named resource.
-    pub fn authorize(&self, subject: Subject<'_>, kind: ResourceType, name: &str, operation: Operation) -> Decision {
-        let client = Client::new(subject);
+    /// Evaluates whether `client` may perform `operation` on the named resource.
+    pub fn authorize<'a>(
+        &self,
+        client: impl Into<Requester<'a>>,
+        kind: ResourceType,
+        name: &str,
+        operation: Operation,
+    ) -> Decision {
+        let client = client.into();
         let mut decision = Decision::NoAcl;
         for rules in self.rules_for_resource(kind, name) {
             decision = match (decision, evaluate(rules, client, operation)) {
@@ -475,10 +544,10 @@ impl Acls {
         exact.into_iter().chain(wildcard).chain(prefixes.into_iter().map(|(_, rules)| rules)).map(|rules| &**rules)
     }
 
-    /// Returns true if `subject` may write to at least one topic, that is, if some allow pattern is not covered by a
+    /// Returns true if `client` may write to at least one topic, that is, if some allow pattern is not covered by a
     /// deny pattern (Kafka's `Authorizer.authorizeByResourceType`).
-    pub fn allows_write_on_any_topic(&self, subject: Subject<'_>) -> bool {
-        let client = Client::new(subject);
+    pub fn allows_write_on_any_topic<'a>(&self, client: impl Into<Requester<'a>>) -> bool {
+        let client = client.into();
         let names = |pattern| self.patterns.get(&(ResourceType::Topic, pattern));
         let denies = |rules: &Rules| evaluate(rules, client, Operation::Write) == Some(Permission::Deny);
         let is_denied =
@@ -527,19 +596,14 @@ fn common_prefix<'a>(other: &str, name: &'a str) -> &'a str {
 }
 
 /// Evaluates one pattern's rules. Deny takes precedence; `None` means that no rule matches.
-fn evaluate(rules: &Rules, client: Client<'_>, operation: Operation) -> Option<Permission> {
+fn evaluate(rules: &Rules, client: Requester<'_>, operation: Operation) -> Option<Permission> {
     let permission = |(rule, host): (&AclRule, &Host)| {
         (covers(rule, operation) && client.is_subject_of(rule, *host)).then_some(rule.permission)
     };
     if rules.len() <= MAX_LINEAR_SCAN_RULES {
         return rules.iter().filter_map(permission).min();
     }
-    rules_of(rules, client.subject.principal).chain(rules_of(rules, ANY_USER)).filter_map(permission).min()
-}
-
-/// Returns the ACL rules for `principal`. `rules` is sorted by principal, so a range lookup finds them.
-fn rules_of<'r>(rules: &'r Rules, principal: &'r str) -> impl Iterator<Item = (&'r AclRule, &'r Host)> {
-    rules.range(AclRule::first_of(principal)..).take_while(move |(rule, _)| rule.principal == principal)
+    client.rules(|first| rules.range(first..)).filter_map(permission).min()
 }
 
 /// Returns true if the rule applies to `operation`. Allowing Read, Write, Delete or Alter implies Describe, and
@@ -643,6 +707,40 @@ mod tests {
         let with = |own: &[AclBinding]| others.iter().chain(own).cloned().collect();
         assert_eq!(authorize(with(&own[..1]), Write), Decision::Allowed);
         assert_eq!(authorize(with(&own), Write), Decision::Denied);
+    }
+
+    #[test]
+    fn the_search_finds_the_rules_of_all_groups_with_few_lookups() {
+        let name = |number: usize| format!("g{number}");
+        let rules_for = |numbers: &[usize]| {
+            let principals = numbers.iter().map(|it| format!("Group:{}", name(*it)));
+            let principals = principals.chain(["Alien:g0", "Group:*", "Role:g0", "User:g0"].map(str::to_owned));
+            let hosts = |principal: String| {
+                ["*", "10.0.0.1"].map(|host| AclRule { host: host.to_owned(), ..AclRule::first_of(&principal) })
+            };
+            Rules::from_iter(principals.flat_map(hosts).map(|rule| (rule, Host::parse("*"))))
+        };
+        let every = |step: usize, count: usize| Vec::from_iter((0..count).map(|it| it * step));
+        for (own, named) in [
+            (every(7, 256), every(2, 15_000)),
+            (every(2, 256), every(3, 4)),
+            (every(1, 256), every(1, 256)),
+            (vec![14_999], every(1, 15_000)),
+            (every(1, 256), Vec::new()),
+            (Vec::new(), every(1, 20)),
+        ] {
+            let names = Vec::from_iter(own.iter().copied().map(name));
+            let groups = UserGroups::from_iter(names.iter().map(String::as_str).chain([WILDCARD]));
+            let rules = rules_for(&named);
+            let lookups = std::cell::Cell::new(0);
+            let found = Requester::new(ANONYMOUS, &groups).rules(|first| {
+                lookups.update(|count| count + 1);
+                rules.range(first..)
+            });
+            let is_own = |rule: &&AclRule| names.iter().any(|it| rule.principal.strip_prefix(GROUP_PREFIX) == Some(it));
+            assert_eq!(Vec::from_iter(found.map(|(rule, _)| rule)), Vec::from_iter(rules.keys().filter(is_own)));
+            assert!(lookups.get() <= 3 + own.len().min(named.len()), "{lookups:?}");
+        }
     }
 
     #[test]

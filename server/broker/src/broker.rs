@@ -44,6 +44,7 @@ use crate::security::audit::Audit;
 use crate::security::authorizer::{AuthorizationCache, Authorizer};
 use crate::security::node::Security;
 use crate::security::preauth::HandshakePool;
+use crate::security::sasl::groups_claim::MAX_GROUPS_BYTES;
 use crate::stats::clients::Queries;
 use crate::stats::cpu_times::CpuTimesReader;
 use crate::stats::history::{LagHistory, TrafficHistory};
@@ -268,7 +269,8 @@ impl FixedLimits {
 
 fn max_connections_per_core(config: &BrokerConfig) -> usize {
     let has_tls = config.security.listeners.iter().any(|listener| listener.tls.is_some());
-    max_connections(config.node.core_memory_bytes(), connection_bytes(has_tls)).min(CONNECTIONS_PER_CORE)
+    let groups_bytes = if config.security.reads_groups() { MAX_GROUPS_BYTES } else { 0 };
+    max_connections(config.node.core_memory_bytes(), connection_bytes(has_tls) + groups_bytes).min(CONNECTIONS_PER_CORE)
 }
 
 impl Broker {

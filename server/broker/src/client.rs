@@ -1,17 +1,17 @@
 //! The identity and connection state of a client.
 
-use std::cell::{Cell, OnceCell};
+use std::cell::{Cell, OnceCell, RefCell};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use engine_coordinator::fetching::FetchPartitions;
-use engine_metadata::acls::Subject;
+use engine_metadata::acls::{Subject, UserGroups};
 use engine_metadata::brokers::EndpointType;
 use engine_runtime::io::Instant;
 use engine_runtime::io::local::Notify;
-use engine_runtime::memory::Loan;
+use engine_runtime::memory::{Class, Loan, MemoryBudget, Reservation};
 use futures_lite::future;
 
 use crate::consumer_pace::ConsumerPace;
@@ -38,6 +38,10 @@ pub enum ClientState {
 pub struct Client {
     /// The client's principal, `User:name`, set on authentication.
     principal: OnceCell<Rc<str>>,
+    /// The user's groups with their memory, if there are any. They never change during a request, because a
+    /// re-authentication waits for all earlier requests.
+    groups: RefCell<Option<Box<(UserGroups, Reservation)>>>,
+    groups_epoch: Cell<u32>,
     is_token_authenticated: Cell<bool>,
     /// When the SASL session expires unless the client re-authenticates; `None` if it never expires.
     pub session_end: Cell<Option<Instant>>,
@@ -89,6 +93,8 @@ impl Client {
         let address = peer.ip().to_canonical();
         Client {
             principal: OnceCell::new(),
+            groups: RefCell::new(None),
+            groups_epoch: Cell::new(0),
             is_token_authenticated: Cell::new(false),
             session_end: Cell::new(None),
             address,
@@ -110,11 +116,27 @@ impl Client {
     }
 
     /// Records the client's identity after authentication or re-authentication. A client must re-authenticate as the
-    /// same user.
-    pub fn set_identity(&self, identity: Identity) {
+    /// same user, but its groups may change. They are charged to `budget`.
+    pub fn set_identity(&self, identity: Identity, budget: &MemoryBudget) {
         self.principal.get_or_init(|| principal_of(&identity.user).into());
         assert_eq!(self.user(), identity.user, "a connection's user never changes");
         self.is_token_authenticated.set(identity.is_token_authenticated);
+        if identity.groups != self.groups() {
+            let mut memory = budget.empty_reservation(Class::Connections);
+            memory.force_resize(identity.groups.bytes());
+            self.groups.replace((!identity.groups.is_empty()).then(|| Box::new((identity.groups, memory))));
+            self.groups_epoch.update(|epoch| epoch + 1);
+        }
+    }
+
+    /// Returns the groups of the latest authentication.
+    pub fn groups(&self) -> UserGroups {
+        self.groups.borrow().as_ref().map(|it| it.0.clone()).unwrap_or_default()
+    }
+
+    /// Returns a number that increases whenever the groups change. A remembered authorization must not outlive it.
+    pub fn groups_epoch(&self) -> u32 {
+        self.groups_epoch.get()
     }
 
     /// Returns the user name, or `None` before authentication.

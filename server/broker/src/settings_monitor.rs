@@ -5,11 +5,14 @@
 
 use std::collections::BTreeSet;
 
-use engine_metadata::acls::{AclBinding, Defect};
+use engine_metadata::acls::{AclBinding, Defect, GROUPS_CLAIM_CONFIG};
+use engine_metadata::brokers::EndpointType;
 use engine_metadata::features::{self, ELIGIBLE_LEADER_REPLICAS_VERSION};
+use engine_runtime::version::Version;
 
 use crate::broker::Broker;
 use crate::security::ineffective::LocalNode;
+use crate::security::sasl::groups_claim::NEEDS_UPGRADE;
 
 /// The most ACLs without an effect that the log names.
 const MAX_NAMED_ACLS: usize = 10;
@@ -50,6 +53,7 @@ impl SettingsMonitor {
                     .to_owned(),
             );
         }
+        warnings.extend(groups_warning(node));
         warnings.extend(self.acl_warnings.iter().cloned());
         if features::level(node.image, ELIGIBLE_LEADER_REPLICAS_VERSION) == 0 {
             warnings.insert(format!(
@@ -62,6 +66,21 @@ impl SettingsMonitor {
         self.warnings = warnings;
         new
     }
+}
+
+/// Returns the reason why the ACLs for groups apply to no client of this node.
+fn groups_warning(node: &LocalNode<'_>) -> Option<String> {
+    if node.security.reads_groups() {
+        return (features::version(node.image) < Version::V4).then(|| NEEDS_UPGRADE.to_owned());
+    }
+    let is_broker = node.security.listeners.iter().any(|it| it.config.endpoint_type == EndpointType::Broker);
+    (is_broker && node.image.acls.group_count() > 0).then(|| {
+        format!(
+            "the ACLs for groups (Group:NAME) have no effect on the clients of this node, because none of its \
+             listeners reads groups from OAuth tokens; set {GROUPS_CLAIM_CONFIG} on all nodes, or see `corelog acl \
+             list`, and replace or delete them"
+        )
+    })
 }
 
 fn acl_warning((acl, defect): (AclBinding, Defect)) -> String {

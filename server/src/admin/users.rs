@@ -1,5 +1,7 @@
 //! Lists, sets and deletes SCRAM credentials (KIP-554).
 
+mod identity;
+
 use std::cell::Cell;
 
 use corelog_broker::security::sasl::scram;

@@ -8,7 +8,9 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-use corelog_broker::security::caller::Caller;
+use aws_lc_rs::digest::{SHA256, digest};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use corelog_broker::security::caller::{Caller, encode};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::connector::{CallerConnector, LocalNode};
@@ -63,11 +65,13 @@ struct CallerState {
     limits: Limits,
 }
 
-/// The user, address and listener of a caller. ACLs and quotas can depend on nothing else.
+/// The user and the address of a caller, and a hash of its listener and its groups, which can be large. ACLs and quotas
+/// can depend on nothing else.
 pub(crate) type CallerKey = (Option<String>, IpAddr, String);
 
 pub(crate) fn key_of(caller: &Caller) -> CallerKey {
-    (caller.user.clone(), caller.peer.ip(), caller.listener.clone())
+    let hash = digest(&SHA256, &encode(&(&caller.listener, &caller.groups)));
+    (caller.user.clone(), caller.peer.ip(), BASE64_STANDARD.encode(hash))
 }
 
 /// The callers that have recently sent a request.

@@ -5,6 +5,8 @@
 //! tokens are accepted only with TLS. The listener's connection limits apply before a secret is checked. `--insecure`
 //! changes none of this.
 
+mod group_sets;
+
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,6 +21,7 @@ use corelog_broker::security::node::{HTTP_LISTENER, Security};
 use corelog_broker::security::principal::{ANONYMOUS, principal_of};
 use corelog_broker::security::sasl::{Exchange, Identity, Sasl, SaslContext, SaslFailure, SaslStep};
 use engine_client::sasl::{Mechanism, Password, Step, oauth_message};
+use engine_metadata::acls::UserGroups;
 use engine_metadata::brokers::EndpointType;
 use engine_metadata::image::MetadataImage;
 use engine_metadata::quotas;
@@ -27,6 +30,7 @@ use engine_runtime::io::linux;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use serde::{Deserialize, Serialize};
 
+use self::group_sets::{GroupSet, GroupSets};
 use super::connector::LocalNode;
 use super::failures::Failures;
 use crate::admin::clock::{now, sleep, wall_clock_ms};
@@ -125,6 +129,8 @@ pub(crate) struct Grant {
     /// `None` for an anonymous caller.
     pub user: Option<String>,
     pub method: LoginMethod,
+    /// The groups in the caller's token, if there are any.
+    groups: Option<Arc<GroupSet>>,
     /// The index of the listener that has admitted the caller.
     listener: usize,
     /// When the identity ends, in milliseconds since the Unix epoch.
@@ -136,7 +142,15 @@ pub(crate) struct Grant {
 
 impl Grant {
     pub(crate) fn new(user: Option<String>, method: LoginMethod, listener: usize) -> Grant {
-        Grant { user, method, listener, expiry_ms: i64::MAX, credential: None, is_revoked: AtomicBool::new(false) }
+        Grant {
+            user,
+            method,
+            groups: None,
+            listener,
+            expiry_ms: i64::MAX,
+            credential: None,
+            is_revoked: AtomicBool::new(false),
+        }
     }
 
     pub(crate) fn principal(&self) -> String {
@@ -175,13 +189,20 @@ pub(crate) struct Logins {
     /// Whether the operator has turned the console on, which admits anonymous callers beyond loopback.
     is_turned_on: bool,
     failures: Mutex<Failures>,
+    group_sets: GroupSets,
     /// The rates of logins: by address, and of all addresses together.
     rates: Mutex<[ConnectionRates; 2]>,
 }
 
 impl Logins {
     pub(crate) fn new(node: Arc<LocalNode>, is_turned_on: bool) -> Logins {
-        Logins { node, is_turned_on, failures: Mutex::default(), rates: Mutex::default() }
+        Logins {
+            node,
+            is_turned_on,
+            failures: Mutex::default(),
+            group_sets: GroupSets::default(),
+            rates: Mutex::default(),
+        }
     }
 
     fn listeners(&self) -> &[Arc<Listener>] {
@@ -245,7 +266,8 @@ impl Logins {
     /// Returns the caller that the brokers are to see.
     pub(crate) fn caller(&self, grant: &Grant, peer: &HttpPeer) -> Caller {
         let listener = self.listeners()[grant.listener].config.name().to_owned();
-        Caller { user: grant.user.clone(), peer: peer.address, listener }
+        let groups = grant.groups.as_ref().map(|set| set.groups.clone()).unwrap_or_default();
+        Caller { user: grant.user.clone(), peer: peer.address, listener, groups }
     }
 
     /// Checks a secret with each mechanism of each listener. Blocks for the hashing of a password, and for longer after
@@ -273,7 +295,7 @@ impl Logins {
         if result.is_ok() {
             self.failures().succeed(peer.address.ip(), user, now());
         }
-        result.map_err(|failure| {
+        let (grant, groups) = result.map_err(|failure| {
             let Some((mechanism, failure)) = failure else { return LoginError::NotOffered };
             let principal = failure.user.as_deref().map(principal_of);
             let (audit, actor) = (&self.node.config.security.audit, peer.actor(principal.as_deref()));
@@ -283,7 +305,12 @@ impl Logins {
                 return LoginError::NoSigningKeys;
             }
             LoginError::Rejected
-        })
+        })?;
+        if groups.is_empty() {
+            return Ok(grant);
+        }
+        let set = self.group_sets.share(groups, &shared.http_memory).ok_or(LoginError::Limited("--memory"))?;
+        Ok(Grant { groups: Some(set), ..grant })
     }
 
     /// Treats a login as a new connection to a client listener. The brokers cannot do that, since only a successful
@@ -311,28 +338,30 @@ impl Logins {
         admitted.or(Err(LoginError::Limited(rate_setting)))
     }
 
-    /// Returns the first success, or else the most specific failure. That is `None` if no mechanism applies.
+    /// Returns the first success and its groups, or else the most specific failure. That is `None` if no
+    /// mechanism applies.
     fn try_all(
         &self,
         peer: &HttpPeer,
         secret: &Secret,
         image: &MetadataImage,
-    ) -> Result<Grant, Option<(Mechanism, SaslFailure)>> {
+    ) -> Result<(Grant, UserGroups), Option<(Mechanism, SaslFailure)>> {
         let random = || u64::from_le_bytes(random_bytes().expect("the system's random number generator works"));
         let (now_ms, token_key) = (wall_clock_ms(), self.node.config.security.token_key.as_ref());
         let (context, mut best) = (SaslContext { image, token_key, now_ms, random: &random }, None);
         for (index, sasl) in self.usable(peer).filter_map(|(index, listener)| Some((index, listener.sasl.as_ref()?))) {
             for (mechanism, max_lifetime) in &sasl.mechanisms {
                 match exchange(*mechanism, secret, sasl, &context) {
-                    Some(Ok(Identity { user, expiry_ms, .. })) => {
+                    Some(Ok(Identity { user, groups, expiry_ms, .. })) => {
                         let reauthentication_ms =
                             max_lifetime.map(|time| now_ms.saturating_add(time.as_millis() as i64));
                         let scram = if let Mechanism::Scram(scram) = mechanism { Some(*scram) } else { None };
-                        return Ok(Grant {
+                        let grant = Grant {
                             expiry_ms: expiry_ms.into_iter().chain(reauthentication_ms).min().unwrap_or(i64::MAX),
                             credential: scram.and_then(|it| Some((it, stored_key(image, &user, it)?.clone()))),
                             ..Grant::new(Some(user), method_of(*mechanism), index)
-                        });
+                        };
+                        return Ok((grant, groups));
                     }
                     Some(Err(failure)) if best.is_none() || failure.user.is_some() || failure.is_temporary => {
                         best = Some((*mechanism, failure))

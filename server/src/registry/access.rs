@@ -11,7 +11,7 @@ use corelog_broker::security::authorizer::{Authorizer, Operation, Resource};
 use corelog_broker::security::caller::Caller;
 use corelog_broker::security::node::HTTP_LISTENER;
 use corelog_broker::security::principal::{ANONYMOUS, principal_of};
-use engine_metadata::acls::Subject;
+use engine_metadata::acls::{Requester, Subject, UserGroups};
 use engine_runtime::io::linux;
 use registry::{Change, Error, Permissions, Scope};
 use serde_json::json;
@@ -27,6 +27,7 @@ pub(crate) struct CallerAccess {
     /// `None` if no ACL applies to the caller.
     authorizer: Option<Arc<Authorizer>>,
     principal: String,
+    groups: UserGroups,
     host: String,
     peer: SocketAddr,
 }
@@ -43,7 +44,7 @@ impl CallerAccess {
         let principal = principal_of(caller.user.as_deref().unwrap_or(ANONYMOUS));
         let host = caller.peer.ip().to_string();
         let authorizer = authorizer.filter(|it| !it.is_super_user(Subject { principal: &principal, host: &host }));
-        CallerAccess { config, authorizer, principal, host, peer: caller.peer }
+        CallerAccess { config, authorizer, principal, groups: caller.groups.clone(), host, peer: caller.peer }
     }
 
     /// Returns true if ACLs apply to the caller.
@@ -74,8 +75,8 @@ impl CallerAccess {
 impl Permissions for CallerAccess {
     fn allows(&self, operation: Operation, scope: Scope<'_>) -> bool {
         self.authorizer.as_ref().is_none_or(|authorizer| {
-            let subject = Subject { principal: &self.principal, host: &self.host };
-            authorizer.allows(&self.config.shared.image().acls, subject, operation, resource_of(scope))
+            let requester = Requester::new(Subject { principal: &self.principal, host: &self.host }, &self.groups);
+            authorizer.allows(&self.config.shared.image().acls, requester, operation, resource_of(scope))
         })
     }
 

@@ -77,7 +77,12 @@ impl SharedStore {
         let listeners = &node.config.security.listeners;
         let listener = listeners.iter().find(|it| it.config.endpoint_type == EndpointType::Broker);
         let listener = listener.expect("a broker has a client listener").config.name().to_owned();
-        let caller = Caller { user: Some(USER.to_owned()), peer: (Ipv4Addr::LOCALHOST, 0).into(), listener };
+        let caller = Caller {
+            user: Some(USER.to_owned()),
+            peer: (Ipv4Addr::LOCALHOST, 0).into(),
+            listener,
+            groups: Default::default(),
+        };
         let progress = Progress { view: None, ticket: 0, ticket_at: now(), error: None, has_thread: false };
         Arc::new(SharedStore {
             connections: ConnectionPool::new(vec![node.address()], CallerConnector { node: node.clone(), caller }),

@@ -210,6 +210,32 @@ impl Generator {
     }
 }
 
+/// Small requests of any API, for the tests that compare the responses to different clients.
+pub(crate) struct Samples {
+    schemas: Schemas,
+    rng: TestRng,
+    topic: (String, Uuid),
+}
+
+impl Samples {
+    pub(crate) fn new(topic: &str, id: Uuid) -> Samples {
+        Samples { schemas: Schemas::load(), rng: TestRng::new(0, 0), topic: (topic.to_owned(), id) }
+    }
+
+    /// Returns the frame of another request.
+    pub(crate) fn request(&mut self, api: ApiKey, version: i16) -> Vec<u8> {
+        let mut episode = Episode::new(&mut self.rng, std::slice::from_ref(&self.topic));
+        episode.is_heavy = false;
+        let arrays = self.schemas.arrays(api, version);
+        self.schemas.write_request(api, version, &mut Values::new(api, &arrays, &episode, &mut self.rng))
+    }
+
+    /// Returns the first error at any level of a response.
+    pub(crate) fn error(&self, api: ApiKey, version: i16, response: &[u8]) -> ErrorCode {
+        ErrorCode::from_code(self.schemas.read_response(api, version, response).error_code).expect("a known code")
+    }
+}
+
 /// Grants the user `application` all rights on topics, groups and transactional ids, and creates topics. Returns the
 /// names and ids of the topics.
 fn prepare(node: &Node) -> Vec<(String, Uuid)> {

@@ -139,7 +139,8 @@ fn a_new_rule_has_its_evident_meaning_or_is_refused() {
     };
     create(json!({})).expect(204);
     for (flags, fields, message) in [
-        ("--user Group:x --topic t", json!({ "principal": "Group:x" }), "the type Group"),
+        ("--user Role:x --topic t", json!({ "principal": "Role:x" }), "the type Role"),
+        ("--user Group:* --topic t", json!({ "principal": "Group:*" }), "no pattern"),
         ("--user app --topic t --host localhost", json!({ "host": "localhost" }), "IP address"),
         ("--user app --topic t --host 0.0.0.0", json!({ "host": "0.0.0.0" }), "for all hosts"),
         ("--user app --topic * --prefixed", json!({ "name": "*", "pattern": "prefixed" }), "the prefix *"),

@@ -47,6 +47,8 @@ pub struct Routing {
     pub image_offset: i64,
     /// The client's connection, as its core and its id there.
     pub connection: (usize, u64),
+    /// Increases when a re-authentication changes the groups of the connection's user.
+    pub groups_epoch: u32,
     /// A checksum of the client's rack, if the broker chooses replicas by rack.
     pub rack: Option<u32>,
 }

@@ -5,7 +5,7 @@
 
 use rpds::RedBlackTreeSetSync as Set;
 
-use super::{ANY_USER, AclBinding, AclRule, Client, Host, Operation, PatternType, Permission, ResourceType, covers};
+use super::{AclBinding, AclRule, Host, Operation, PatternType, Permission, Requester, ResourceType, covers};
 use crate::Map;
 
 /// For each rule that allows writing, its parsed host and its topic patterns. No set of patterns is empty.
@@ -37,17 +37,15 @@ impl TopicWriters {
     }
 
     /// Returns the topic patterns on which a rule allows `client` to write. A denial may still cover them.
-    pub(super) fn patterns_of<'a>(&'a self, client: Client<'a>) -> impl Iterator<Item = &'a (PatternType, String)> {
-        let rules = [client.subject.principal, ANY_USER].into_iter().flat_map(|principal| {
-            self.0.range(AclRule::first_of(principal)..).take_while(move |(rule, _)| rule.principal == principal)
-        });
+    pub(super) fn patterns_of<'a>(&'a self, client: Requester<'a>) -> impl Iterator<Item = &'a (PatternType, String)> {
+        let rules = client.rules(|first| self.0.range(first..));
         rules.filter(move |(rule, (host, _))| client.is_subject_of(rule, *host)).flat_map(|(_, (_, patterns))| patterns)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Acls, ResourcePattern, Subject, WILDCARD};
+    use super::super::{ANY_USER, Acls, ResourcePattern, Subject, UserGroups, WILDCARD};
     use super::*;
 
     const ALICE: Subject<'static> = Subject { principal: "User:alice", host: "10.0.0.1" };
@@ -60,11 +58,11 @@ mod tests {
     }
 
     /// Decides by the definition of Kafka's `Authorizer.authorizeByResourceType`, with a scan of all ACLs.
-    fn decide_by_scan(acls: &Acls) -> bool {
+    fn decide_by_scan(acls: &Acls, client: Requester<'_>) -> bool {
         let applies = |AclBinding { resource, rule }: &AclBinding| {
             resource.kind == ResourceType::Topic
                 && matches!(rule.operation, Operation::All | Operation::Write)
-                && Client::new(ALICE).is_subject_of(rule, Host::parse(&rule.host))
+                && client.is_subject_of(rule, Host::parse(&rule.host))
         };
         let (allowed, denied): (Vec<_>, Vec<_>) =
             acls.iter().filter(applies).partition(|it| it.rule.permission == Permission::Allow);
@@ -85,6 +83,8 @@ mod tests {
         };
         let mut acls = Acls::default();
         let mut counts = [0; 2];
+        let groups = UserGroups::from_iter(["a", "c"]);
+        let client = Requester::new(ALICE, &groups);
         for _ in 0..20_000 {
             if draw(24) < acls.len() {
                 let binding = acls.iter().nth(draw(acls.len())).expect("the index is below the count");
@@ -92,7 +92,7 @@ mod tests {
             } else {
                 let mut binding = grant(
                     ["*", "", "a", "ab", "abc", "b"][draw(6)],
-                    ["User:alice", "User:alice2", ANY_USER][draw(3)],
+                    ["User:alice", "User:alice2", ANY_USER, "Group:a", "Group:b", "Group:c"][draw(6)],
                     ["*", "10.0.0.1", "10.0.0.0/8", "10.0.0.2"][draw(4)],
                     [Operation::All, Operation::Write, Operation::Read][draw(3)],
                 );
@@ -101,8 +101,8 @@ mod tests {
                 binding.rule.permission = [Permission::Allow, Permission::Deny][draw(2)];
                 acls.insert(&binding);
             }
-            let is_allowed = acls.allows_write_on_any_topic(ALICE);
-            assert_eq!(is_allowed, decide_by_scan(&acls), "{:#?}", Vec::from_iter(acls.iter()));
+            let is_allowed = acls.allows_write_on_any_topic(client);
+            assert_eq!(is_allowed, decide_by_scan(&acls, client), "{:#?}", Vec::from_iter(acls.iter()));
             counts[usize::from(is_allowed)] += 1;
         }
         assert!(counts.iter().all(|count| *count > 2_000), "both decisions must be common: {counts:?}");
@@ -119,8 +119,8 @@ mod tests {
             acls.insert(&grant(&name, ALICE.principal, "10.0.0.2", Operation::Write));
             acls.insert(&grant(&name, ALICE.principal, "*", Operation::Read));
         }
-        assert_eq!(acls.writers.patterns_of(Client::new(ALICE)).count(), 0);
+        assert_eq!(acls.writers.patterns_of(ALICE.into()).count(), 0);
         acls.insert(&grant("own", ALICE.principal, "*", Operation::All));
-        assert_eq!(acls.writers.patterns_of(Client::new(ALICE)).count(), 1);
+        assert_eq!(acls.writers.patterns_of(ALICE.into()).count(), 1);
     }
 }

@@ -9,8 +9,9 @@ use engine_control::controller::acls::check_host;
 use engine_control::controller::migration;
 use engine_control::controller::mirrors::{MirrorChange, Term};
 use engine_metadata::acls::{
-    AclBinding, AclRule, Defect, Operation, PatternType, Permission, ResourcePattern, ResourceType,
+    AclBinding, AclRule, Defect, GROUPS_CLAIM_CONFIG, Operation, PatternType, Permission, ResourcePattern, ResourceType,
 };
+use engine_metadata::configs::broker_configs::{Settings, strip_listener_prefix};
 use engine_metadata::mirrors::WriteDenial;
 use engine_metadata::{MetadataImage, features};
 use engine_runtime::io::YieldBudget;
@@ -73,6 +74,18 @@ fn treatment(image: &MetadataImage, mirror: &str, acl: &AclBinding) -> Option<(W
 fn can_store(image: &MetadataImage, acl: &AclBinding) -> bool {
     let is_withheld = || acl.rule.is_range_grant() && image.acls.contains(&acl.substitute(migration::SUBSTITUTE_USER));
     image.acls.contains(acl) || check_host(&acl.rule.host).is_ok() && !is_withheld()
+}
+
+/// Returns true if this node admits OAuth clients and reads their groups. A node does not start if only some of its
+/// OAuth listeners read them.
+fn reads_groups(settings: &Settings) -> bool {
+    let values_of = |wanted: &'static str| {
+        let is_wanted = move |name: &str| strip_listener_prefix(name).unwrap_or(name) == wanted;
+        settings.static_configs.iter().filter(move |(name, _)| is_wanted(name)).map(|(_, value)| value.trim())
+    };
+    // An empty value can turn the claim off for a listener.
+    values_of(GROUPS_CLAIM_CONFIG).min().is_some_and(|claim| !claim.is_empty())
+        && values_of("sasl.enabled.mechanisms").any(|list| list.contains("OAUTHBEARER"))
 }
 
 /// Returns true if `resource` applies to a topic that `mirror` copies.
@@ -142,7 +155,7 @@ impl SourceAcls {
     /// Checks that this cluster can store all these ACLs, and would deny every request that they deny.
     pub(super) fn check_enforceable(&self, mirroring: &Mirroring) -> Result<()> {
         let image = mirroring.image();
-        if let Some((acl, reason)) = self.first_obstacle(&image) {
+        if let Some((acl, reason)) = self.first_obstacle(mirroring, &image) {
             let effect =
                 if acl.rule.permission == Permission::Deny { "no new Allow ACL is copied, because " } else { "" };
             bail!("{effect}the source's ACL '{acl}' has no effect here: {reason}");
@@ -157,11 +170,19 @@ impl SourceAcls {
     }
 
     /// Returns an ACL that this cluster cannot enforce, with the reason and the remedy. A Deny comes first.
-    fn first_obstacle(&self, image: &MetadataImage) -> Option<(&AclBinding, String)> {
+    fn first_obstacle(&self, mirroring: &Mirroring, image: &MetadataImage) -> Option<(&AclBinding, String)> {
+        let reads_groups = reads_groups(&mirroring.core.config().settings);
         let obstacles = self.0.iter().filter_map(|acl| match Defect::find(&acl.rule.principal, &acl.rule.host) {
             Some(defect) if acl.rule.permission == Permission::Deny && defect != Defect::NotAnAddress => {
                 Some((acl, format!("{defect}; replace or delete it on the source")))
             }
+            _ if acl.rule.permission == Permission::Deny && acl.rule.is_for_group() && !reads_groups => Some((
+                acl,
+                format!(
+                    "this cluster reads no groups from OAuth tokens; start every node with {GROUPS_CLAIM_CONFIG}, or \
+                     replace or delete it on the source"
+                ),
+            )),
             None if !can_store(image, acl) => Some((
                 acl,
                 "an upgrade has withheld its address range; add it with `corelog acl set`, or delete it on the source"
@@ -233,7 +254,7 @@ pub(super) async fn copy(
     let yield_budget = YieldBudget::new(mirroring.io());
     yield_budget.spend(source.0.len() + image.acls.len()).await;
     let adds_allows = vanished.is_none()
-        && source.first_obstacle(&image).is_none_or(|(acl, _)| acl.rule.permission == Permission::Allow);
+        && source.first_obstacle(mirroring, &image).is_none_or(|(acl, _)| acl.rule.permission == Permission::Allow);
     // The substitutes that keep resources closed between the removal of an Allow and the addition of its successor.
     let mut guards = BTreeSet::new();
     if image.broker_values(&mirroring.core.config().settings).boolean("allow.everyone.if.no.acl.found") {

@@ -60,7 +60,7 @@ pub async fn establish(
             Some(Box::new(Authenticator { state: State::New { has_versions: false }, session: None, slot })),
         ));
     }
-    client.set_identity(Identity::for_user(user.as_deref().unwrap_or(ANONYMOUS)));
+    client.set_identity(Identity::for_user(user.as_deref().unwrap_or(ANONYMOUS)), broker.core.memory_budget());
     Some((stream, None))
 }
 
@@ -302,7 +302,7 @@ impl Authenticator {
         self.session = Some(Session { mechanism, reauthenticated_at: self.session.as_ref().map(|_| now) });
         (self.state, self.slot) = (State::Authenticated, None);
         client.session_end.set(lifetime.map(|time| now + time));
-        client.set_identity(identity);
+        client.set_identity(identity, broker.core.memory_budget());
         Ok(lifetime)
     }
 }

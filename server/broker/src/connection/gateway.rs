@@ -12,16 +12,19 @@ use engine_runtime::link::connection::{LINK_TIMEOUT, with_timeout};
 use crate::broker::Broker;
 use crate::listener;
 use crate::security::caller::{self, Admission, Caller, MAX_MESSAGE_BYTES};
+use crate::security::principal::ANONYMOUS;
+use crate::security::sasl::Identity;
 
-/// Reads the caller, and counts the connection as one of the caller's listener. Returns that listener and the user, or
-/// `None` if the connection must be closed. `node` is the id of the node that has opened it.
-pub(super) async fn admit(broker: &Broker, stream: &Stream, node: i32) -> Option<(Accepted, Option<String>)> {
+/// Reads the caller, and counts the connection as one of the caller's listener. Returns that listener and the identity,
+/// or `None` if the connection must be closed. `node` is the id of the node that has opened it.
+pub(super) async fn admit(broker: &Broker, stream: &Stream, node: i32) -> Option<(Accepted, Identity)> {
     let caller = with_timeout(broker.io(), LINK_TIMEOUT, read_caller(stream)).await.ok()?;
     let admitted = check(broker, &caller, node);
     let reply = caller::encode(admitted.as_ref().err().unwrap_or(&Admission::Admitted));
     // After a failed write, the first read fails too, which removes the connection from the counts.
     drop(with_timeout(broker.io(), LINK_TIMEOUT, stream.write(vec![reply.into()])).await);
-    Some((admitted.ok()?, caller.user))
+    let user = caller.user.as_deref().unwrap_or(ANONYMOUS);
+    Some((admitted.ok()?, Identity { groups: caller.groups, ..Identity::for_user(user) }))
 }
 
 fn check(broker: &Broker, caller: &Caller, node: i32) -> Result<Accepted, Admission> {

@@ -46,8 +46,6 @@ use crate::dispatch::{self, PendingResponse};
 use crate::handlers::produce::{self, InFlightProduce};
 use crate::request::{Concurrency, ConnectionError, RequestContext, Response, try_reserve_response};
 use crate::response_memory::with_memory;
-use crate::security::principal::ANONYMOUS;
-use crate::security::sasl::Identity;
 use crate::{handlers, limits, listener};
 
 const LARGE_RESPONSE_CLASSES: [memory::Class; 2] = [memory::Class::Responses, memory::Class::ResponsesSlow];
@@ -161,7 +159,7 @@ pub async fn serve(broker: Rc<Broker>, connections: Rc<Connections>, stream: Str
     let (accepted, identity) = match origin {
         Origin::Listener(accepted) => (accepted, None),
         Origin::Gateway(node) => match Box::pin(gateway::admit(&broker, &stream, *gateway.insert(node))).await {
-            Some((accepted, user)) => (accepted, Some(Identity::for_user(user.as_deref().unwrap_or(ANONYMOUS)))),
+            Some((accepted, identity)) => (accepted, Some(identity)),
             None => return stream.shutdown(),
         },
     };
@@ -171,7 +169,7 @@ pub async fn serve(broker: Rc<Broker>, connections: Rc<Connections>, stream: Str
     reservation.force_resize(connection_bytes(client.listener.tls.is_some()));
     let established = match identity {
         Some(identity) => {
-            client.set_identity(identity);
+            client.set_identity(identity, broker.core.memory_budget());
             Some((stream.without_zero_copy(), None))
         }
         // Boxed, so that the handshake state does not occupy memory for the connection's whole lifetime.

@@ -2,7 +2,7 @@
 //! anything about it.
 
 use engine_coordinator::group::VisibleTopics;
-use engine_metadata::acls::Subject;
+use engine_metadata::acls::{Requester, Subject};
 use engine_metadata::image::MetadataImage;
 use engine_runtime::io::YieldBudget;
 use serde_json::json;
@@ -11,7 +11,7 @@ use wire::protocol::ErrorCode;
 use crate::broker::Broker;
 use crate::request::RequestContext;
 use crate::security::audit::{AuditEvent, truncate_text};
-use crate::security::authorizer::{Operation, Resource};
+use crate::security::authorizer::{DecisionScope, Operation, Resource};
 
 /// Value of a response's `authorized_operations` field when the client did not request it.
 pub const AUTHORIZED_OPERATIONS_OMITTED: i32 = i32::MIN;
@@ -72,10 +72,17 @@ pub fn reauthorize(
     resource: Resource<'_>,
 ) -> Result<(), ErrorCode> {
     let authorizer = broker.authorizer.as_ref().filter(|_| acls_may_have_changed(broker, before));
-    match authorizer.is_some_and(|it| it.allows(&before.acls, context.client.subject(), operation, resource)) {
+    match authorizer
+        .is_some_and(|it| with_requester(context, |client| it.allows(&before.acls, client, operation, resource)))
+    {
         true => authorize(broker, context, operation, resource),
         false => Ok(()),
     }
+}
+
+/// Calls `decide` with the client's principal, host and groups.
+fn with_requester(context: &RequestContext, decide: impl FnOnce(Requester<'_>) -> bool) -> bool {
+    decide(Requester::new(context.client.subject(), &context.client.groups()))
 }
 
 /// Writes a denial to the audit log and returns the error code for the client.
@@ -92,15 +99,18 @@ fn deny(broker: &Broker, context: &RequestContext, operation: Operation, resourc
 pub fn allows(broker: &Broker, context: &RequestContext, operation: Operation, resource: Resource<'_>) -> bool {
     let Some(authorizer) = &broker.authorizer else { return true };
     let image = broker.image();
-    let decide = || authorizer.allows(&image.acls, context.client.subject(), operation, resource);
+    let decide = || with_requester(context, |client| authorizer.allows(&image.acls, client, operation, resource));
     match (resource, operation) {
-        (Resource::Topic(topic), Operation::Read | Operation::Write) => broker.authorization_cache.borrow_mut().allows(
-            image.offset,
-            context.client.connection_id,
-            operation,
-            topic,
-            decide,
-        ),
+        // These are the checks of Produce and Fetch.
+        (Resource::Topic(_), Operation::Read)
+        | (Resource::Topic(_) | Resource::TransactionalId(_), Operation::Write) => {
+            let scope = DecisionScope {
+                image_offset: image.offset,
+                connection_id: context.client.connection_id,
+                groups_epoch: context.client.groups_epoch(),
+            };
+            broker.authorization_cache.borrow_mut().allows(scope, operation, resource, decide)
+        }
         _ => decide(),
     }
 }
@@ -109,9 +119,11 @@ pub fn allows(broker: &Broker, context: &RequestContext, operation: Operation, r
 /// mentions, this also checks a placeholder topic named `hardcode`, as Kafka does.
 pub fn allows_write_on_any_topic(broker: &Broker, context: &RequestContext) -> bool {
     let Some(authorizer) = &broker.authorizer else { return true };
-    let (acls, subject) = (broker.image().acls.clone(), context.client.subject());
-    acls.allows_write_on_any_topic(subject)
-        || authorizer.allows(&acls, subject, Operation::Write, Resource::Topic("hardcode"))
+    let acls = broker.image().acls.clone();
+    with_requester(context, |client| {
+        acls.allows_write_on_any_topic(client)
+            || authorizer.allows(&acls, client, Operation::Write, Resource::Topic("hardcode"))
+    })
 }
 
 /// Returns a filter for the topics that the client may describe, based on a snapshot of the current ACLs.
@@ -119,9 +131,10 @@ pub fn visible_topics(broker: &Broker, context: &RequestContext) -> VisibleTopic
     let Some(authorizer) = broker.authorizer.clone() else { return VisibleTopics::default() };
     let acls = broker.image().acls.clone();
     let (principal, host) = (context.client.subject().principal.to_owned(), context.client.host.clone());
+    let groups = context.client.groups();
     VisibleTopics::only(move |topic| {
-        let subject = Subject { principal: &principal, host: &host };
-        authorizer.allows(&acls, subject, Operation::Describe, Resource::Topic(topic))
+        let client = Requester::new(Subject { principal: &principal, host: &host }, &groups);
+        authorizer.allows(&acls, client, Operation::Describe, Resource::Topic(topic))
     })
 }
 

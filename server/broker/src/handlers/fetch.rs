@@ -297,6 +297,7 @@ impl<'a> InFlightFetch<'a> {
         let routing = Routing {
             image_offset: image.offset,
             connection: (broker.io().core(), context.client.connection_id),
+            groups_epoch: context.client.groups_epoch(),
             rack: rack.map(|rack| crc32c::crc32c(rack.as_bytes())),
         };
         if planted!(LostMarkOfMetadata) {

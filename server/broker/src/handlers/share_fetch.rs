@@ -368,8 +368,10 @@ impl<'a> InFlightShareFetch<'a> {
     ) -> InFlightShareFetch<'a> {
         let image = broker.image();
         let connection = (broker.io().core(), context.client.connection_id);
+        let groups_epoch = context.client.groups_epoch();
         // The group's configs decide which records it can acquire, so the shards must look again too.
-        if fetch.subscription.set_routing(Routing { image_offset: image.offset, connection, rack: None }) {
+        if fetch.subscription.set_routing(Routing { image_offset: image.offset, connection, groups_epoch, rack: None })
+        {
             fetch.subscription.invalidate_all();
         }
         let max = context.quotas.max_fetch_bytes(&context.client, context.client_id()).unwrap_or(usize::MAX);

@@ -25,9 +25,9 @@ use crate::security::authorizer::{Operation, Resource};
 use crate::stats::node::slow_nodes;
 use crate::stats::ranking::Ranking;
 use crate::stats::summary::{
-    CachedTotals, Durability, Election, Event, Handover, LagOrder, LaggingGroup, LogEnd, MAX_ROWS, Marks,
-    NodeConditions, NodeUsage, PartitionCounts, Slowness, SummaryRequest, TopicPage, TopicQuery, TopicRow, TopicUsage,
-    Totals,
+    CachedTotals, ClientIdentity, Durability, Election, Event, Handover, LagOrder, LaggingGroup, LogEnd, MAX_ROWS,
+    Marks, NodeConditions, NodeUsage, PartitionCounts, Slowness, SummaryRequest, TopicPage, TopicQuery, TopicRow,
+    TopicUsage, Totals,
 };
 
 /// The longest request body that is parsed. It fits [`MAX_ROWS`] topic names, or one group id.
@@ -94,7 +94,8 @@ impl Summarizer<'_> {
             | R::LaggingGroups { .. }
             | R::Durability(_)
             | R::Marks(_)
-            | R::Frozen => {}
+            | R::Frozen
+            | R::Identity => {}
             R::LagHistory(group) => self.authorize(Resource::Group(group))?,
             R::TopicGroups { topic, .. } => self.authorize(Resource::Topic(topic))?,
             R::TopicUsage(_)
@@ -147,6 +148,11 @@ impl Summarizer<'_> {
                 let _permit = response_permit(broker).await;
                 json(&self.frozen().await)
             }
+            R::Identity => json(&ClientIdentity {
+                principal: self.context.client.principal().to_string(),
+                groups: self.context.client.groups(),
+                reads_groups: broker.config.security.reads_groups(),
+            }),
         })
     }
 
@@ -224,7 +230,7 @@ impl Summarizer<'_> {
     async fn totals(&self) -> Totals {
         let (image, client) = (self.broker.image(), &self.context.client);
         let subject = is_subject_to_acls(self.broker, self.context)
-            .then(|| (client.principal().to_string(), client.host.clone()));
+            .then(|| (client.principal().to_string(), client.host.clone(), client.groups()));
         if let Some(cached) = &*self.broker.totals.borrow()
             && (cached.metadata_offset, &cached.subject) == (image.offset, &subject)
         {

@@ -46,6 +46,11 @@ fn token_key<'b>(broker: &'b Broker, context: &RequestContext) -> Result<&'b Tok
     broker.config.security.token_key.as_ref().ok_or(ErrorCode::DelegationTokenAuthDisabled)
 }
 
+/// Checks that the client may create or renew a token. A token has no groups, so it would escape their denials.
+fn check_no_groups(context: &RequestContext) -> Result<(), ErrorCode> {
+    if context.client.groups().is_empty() { Ok(()) } else { Err(ErrorCode::DelegationTokenRequestNotAllowed) }
+}
+
 /// Splits a principal such as `User:alice` into its type and name.
 fn split_principal(principal: &str) -> (Str<'_>, Str<'_>) {
     let (kind, name) = principal.split_once(':').unwrap_or_default();
@@ -76,7 +81,7 @@ pub async fn create(broker: &Broker, context: &RequestContext) -> Result<Respons
     };
     let owner = format!("{kind}:{name}");
     let names_bytes = owner.len() + request.renewers.iter().map(|it| it.principal_name.len()).sum::<usize>();
-    let key = token_key(broker, context).and_then(|key| match () {
+    let key = check_no_groups(context).and_then(|()| token_key(broker, context)).and_then(|key| match () {
         () if owner != requester
             && authorize(broker, context, Operation::CreateTokens, Resource::User(&owner)).is_err() =>
         {
@@ -150,7 +155,10 @@ pub async fn renew(broker: &Broker, context: &RequestContext) -> Result<Response
     let period_ms = |key: &TokenKey| {
         if request.renew_period_ms > 0 { request.renew_period_ms.min(key.period_ms) } else { key.period_ms }
     };
-    let (error_code, expiry_timestamp_ms) = set_expiry(broker, context, &request.hmac, period_ms).await?;
+    let (error_code, expiry_timestamp_ms) = match check_no_groups(context) {
+        Ok(()) => set_expiry(broker, context, &request.hmac, period_ms).await?,
+        Err(error) => (error.code(), -1),
+    };
     context.respond(&RenewDelegationTokenResponse { error_code, expiry_timestamp_ms, ..Default::default() })
 }
 

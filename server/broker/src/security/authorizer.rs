@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use engine_control::controller::topics::MAX_NAME_BYTES;
-use engine_metadata::acls::{self, Decision, ResourceType, Subject};
+use engine_metadata::acls::{self, Decision, Requester, ResourceType, Subject};
 use engine_metadata::configs::broker_configs::BrokerValues;
 use engine_runtime::memory::{Loan, SpareMemory};
 use wire::protocol::ErrorCode;
@@ -121,21 +121,21 @@ impl Authorizer {
         })
     }
 
-    /// Returns true if no ACL applies to `subject`.
+    /// Returns true if no ACL applies to `subject`, whatever its groups are.
     pub fn is_super_user(&self, subject: Subject<'_>) -> bool {
         self.super_users.contains(subject.principal)
     }
 
-    /// Returns true if `subject` may perform `operation` on `resource`.
+    /// Returns true if `requester` may perform `operation` on `resource`.
     pub fn allows(
         &self,
         acls: &acls::Acls,
-        subject: Subject<'_>,
+        requester: Requester<'_>,
         operation: Operation,
         resource: Resource<'_>,
     ) -> bool {
-        self.is_super_user(subject)
-            || match acls.authorize(subject, resource.kind(), resource.name(), operation) {
+        self.is_super_user(requester.subject)
+            || match acls.authorize(requester, resource.kind(), resource.name(), operation) {
                 Decision::Allowed => true,
                 Decision::Denied | Decision::NoRule => false,
                 // A delegation token lets its holder act as the owner, so access always needs an explicit ACL.
@@ -146,15 +146,16 @@ impl Authorizer {
     }
 }
 
-/// Per-core cache of recently allowed topic operations. Producers and consumers repeat the same checks on every
+/// Per-core cache of recently allowed operations. Producers and consumers repeat the same checks on every
 /// request.
 ///
 /// The cache is set-associative with `WAYS` entries per set, and a new entry replaces the oldest in its set. An entry
-/// is valid only for the metadata image it was computed from. A decision for which there is no memory is not cached.
+/// is valid only for the metadata image and the groups that it was computed from. A decision for which there is no
+/// memory is not cached.
 pub struct AuthorizationCache {
     /// Empty until the first decision is cached, so that the cache costs nothing without an authorizer.
     sets: Vec<[CacheEntry; WAYS]>,
-    /// The total length of the topic names in `sets`.
+    /// The total length of the resource names in `sets`.
     name_bytes: usize,
     /// Covers `sets` and the names.
     loan: Loan,
@@ -167,10 +168,20 @@ const SETS: usize = limits::AUTHORIZATION_CACHE_ENTRIES / WAYS;
 
 #[derive(Default)]
 struct CacheEntry {
-    /// Identifies the cached authorization decision: `(metadata log offset, connection id, operation)`. The offset acts
-    /// as the version of the ACLs. `None` for an unused cache entry.
-    key: Option<(i64, u64, Operation)>,
-    topic: Box<str>,
+    /// `None` for an unused cache entry.
+    key: Option<(DecisionScope, Operation, ResourceType)>,
+    name: Box<str>,
+}
+
+/// The state in which a cached decision holds.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DecisionScope {
+    /// The offset of the metadata image, which acts as the version of the ACLs.
+    pub image_offset: i64,
+    /// The id of the connection within its core.
+    pub connection_id: u64,
+    /// The version of the groups of the connection's user.
+    pub groups_epoch: u32,
 }
 
 impl AuthorizationCache {
@@ -179,39 +190,36 @@ impl AuthorizationCache {
         AuthorizationCache { sets: Vec::new(), name_bytes: 0, loan: memory.empty_loan() }
     }
 
-    /// Returns true if the connection with id `client` may perform `operation` on `topic`. Calls `decide` on a cache
+    /// Returns true if the connection of `scope` may perform `operation` on `resource`. Calls `decide` on a cache
     /// miss. Denials are not cached.
-    ///
-    /// `offset` is the current metadata log offset. Decisions cached at another offset are ignored, since the ACLs may
-    /// have changed.
     pub fn allows(
         &mut self,
-        offset: i64,
-        client: u64,
+        scope: DecisionScope,
         operation: Operation,
-        topic: &str,
+        resource: Resource<'_>,
         decide: impl FnOnce() -> bool,
     ) -> bool {
-        if topic.len() > MAX_NAME_BYTES {
+        let name = resource.name();
+        if name.len() > MAX_NAME_BYTES {
             return decide();
         }
-        let mut key = Some((offset, client, operation));
+        let mut key = Some((scope, operation, resource.kind()));
         if planted!(DecisionOutlivesChange) {
-            key = Some((0, client, operation));
+            key = Some((DecisionScope { image_offset: 0, ..scope }, operation, resource.kind()));
         }
-        let seed = (client as u32) << 4 | operation.code() as u32;
-        let index = crc32c::crc32c_append(seed, topic.as_bytes()) as usize % SETS;
+        let seed = (scope.connection_id as u32) << 4 | operation.code() as u32;
+        let index = crc32c::crc32c_append(seed, name.as_bytes()) as usize % SETS;
         let set = self.sets.get(index);
-        if set.is_some_and(|set| set.iter().any(|entry| entry.key == key && *entry.topic == *topic)) {
+        if set.is_some_and(|set| set.iter().any(|entry| entry.key == key && *entry.name == *name)) {
             return true;
         }
         let is_allowed = decide();
-        let name_bytes = self.name_bytes + topic.len() - set.map_or(0, |set| set[WAYS - 1].topic.len());
+        let name_bytes = self.name_bytes + name.len() - set.map_or(0, |set| set[WAYS - 1].name.len());
         if is_allowed && self.loan.try_resize(SETS * size_of::<[CacheEntry; WAYS]>() + name_bytes) {
             self.name_bytes = name_bytes;
             self.sets.resize_with(SETS, Default::default);
             self.sets[index].rotate_right(1);
-            self.sets[index][0] = CacheEntry { key, topic: topic.into() };
+            self.sets[index][0] = CacheEntry { key, name: name.into() };
         }
         is_allowed
     }
@@ -233,18 +241,26 @@ mod tests {
         Authorizer::new(&MetadataImage::default().broker_values(&settings))
     }
 
+    const SCOPE: DecisionScope = DecisionScope { image_offset: 1, connection_id: 7, groups_epoch: 0 };
+
     #[test]
-    fn decisions_are_cached_per_metadata_image() {
+    fn decisions_are_cached_per_metadata_image_and_groups() {
         let memory = SpareMemory::new(&MemoryBudget::new(32 << 20), Class::ConnectionCaches);
         let mut decisions = AuthorizationCache::new(&memory);
         let decided = std::cell::Cell::new(0);
-        for (offset, expected) in [(1, 500), (1, 0), (2, 500), (2, 0)] {
+        for (image_offset, groups_epoch, expected) in [(1, 0, 500), (1, 0, 0), (2, 0, 500), (2, 1, 500), (2, 1, 0)] {
+            let scope = DecisionScope { image_offset, groups_epoch, ..SCOPE };
             for number in 0..500 {
                 let decide = || {
                     decided.update(|count| count + 1);
                     true
                 };
-                assert!(decisions.allows(offset, 7, Operation::Write, &format!("team-{number}.orders"), decide));
+                assert!(decisions.allows(
+                    scope,
+                    Operation::Write,
+                    Resource::Topic(&format!("team-{number}.orders")),
+                    decide
+                ));
             }
             assert_eq!(decided.take(), expected);
         }
@@ -258,9 +274,9 @@ mod tests {
             for number in (0..20_000).chain(0..20_000) {
                 let topic = format!("{number:x>width$}", width = number % MAX_NAME_BYTES);
                 let is_allowed = number % 3 != 0;
-                assert_eq!(cache.allows(1, 7, Operation::Read, &topic, || is_allowed), is_allowed);
+                assert_eq!(cache.allows(SCOPE, Operation::Read, Resource::Topic(&topic), || is_allowed), is_allowed);
             }
-            let bytes: usize = cache.sets.iter().flatten().map(|entry| size_of_val(entry) + entry.topic.len()).sum();
+            let bytes: usize = cache.sets.iter().flatten().map(|entry| size_of_val(entry) + entry.name.len()).sum();
             assert_eq!(budget.used(Class::ConnectionCaches), bytes);
             assert!(bytes <= budget.limit(Class::ConnectionCaches) / 4);
             assert_eq!(bytes > 0, is_cached);

@@ -8,9 +8,11 @@
 
 use std::net::SocketAddr;
 
+use engine_metadata::acls::UserGroups;
 use serde::{Deserialize, Serialize};
 
-/// The largest message, without its length. It fits the subject of any certificate that a listener accepts.
+/// The largest message, without its length. It fits the subject of any certificate that a listener accepts, or
+/// the user and the groups of any token.
 pub const MAX_MESSAGE_BYTES: usize = 32 << 10;
 
 /// A client of the HTTP API.
@@ -22,6 +24,9 @@ pub struct Caller {
     pub peer: SocketAddr,
     /// The name of the listener whose settings have admitted the client.
     pub listener: String,
+    /// The groups in the client's OAuth token. No login has any below level 4, where a node would ignore them.
+    #[serde(default, skip_serializing_if = "UserGroups::is_empty")]
+    pub groups: UserGroups,
 }
 
 /// The broker's reply to a [`Caller`].
@@ -48,10 +53,20 @@ mod tests {
 
     #[test]
     fn the_messages_match_the_golden_files() {
-        let caller = Caller { user: Some("ada".into()), peer: ([10, 0, 0, 1], 7).into(), listener: "SSL".into() };
+        let caller = Caller {
+            user: Some("ada".into()),
+            peer: ([10, 0, 0, 1], 7).into(),
+            listener: "SSL".into(),
+            groups: UserGroups::default(),
+        };
         engine_runtime::link::golden::Samples::default()
             .bytes("a caller", &encode(&caller))
             .check("gateway-caller", engine_runtime::version::Version::V1);
+        let member = Caller { groups: UserGroups::from_iter(["sales", "audit"]), ..caller.clone() };
+        engine_runtime::link::golden::Samples::default()
+            .bytes("a caller", &encode(&caller))
+            .bytes("a caller with groups", &encode(&member))
+            .check("gateway-caller", engine_runtime::version::Version::V4);
         engine_runtime::link::golden::JsonSamples::default()
             .with::<Admission>("the replies")
             .check("gateway-admission");

@@ -141,6 +141,11 @@ impl Listener {
         Some(&self.sasl.as_ref()?.validator.as_ref()?.jwks)
     }
 
+    /// Returns the claim from which the listener reads the groups of its OAuth clients, as it is configured.
+    pub fn groups_claim(&self) -> Option<&str> {
+        Some(&self.sasl.as_ref()?.validator.as_ref()?.groups_claim.as_ref()?.name)
+    }
+
     /// Returns true if clients must present a certificate.
     pub fn requires_certificate(&self) -> bool {
         self.tls.as_ref().is_some_and(Tls::requires_certificate)

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use credentials::files::{read_file, read_text};
 use engine::node::ClusterConfig;
+use engine_metadata::acls::GROUPS_CLAIM_CONFIG;
 use engine_metadata::brokers::CLUSTER_LISTENER;
 use engine_metadata::configs::broker_configs::{self, BrokerValues, listener_prefix};
 use engine_metadata::scram::ScramMechanism::Sha256;
@@ -126,6 +127,14 @@ impl Security {
         if flags.scram_users.is_some() && !security.has_scram() && !security.listeners.is_empty() {
             return Err("--scram-users has no effect because no listener uses SCRAM; listen on SASL_SSL://HOST:PORT."
                 .to_owned());
+        }
+        if let Some((without, _)) = security.groups_claims().find(|(_, claim)| claim.is_none())
+            && security.reads_groups()
+        {
+            return Err(format!(
+                "The listener {without} accepts OAuth tokens without reading their groups, so its clients would escape \
+                 a Deny for a group. Set {GROUPS_CLAIM_CONFIG} for all listeners with OAUTHBEARER, or for none."
+            ));
         }
         let all = Scope::global(configs);
         if all.text("super.users").is_some() && all.text("authorizer.class.name").is_none() {
@@ -287,6 +296,16 @@ impl Security {
     /// Returns the name of each listener that has a JWKS, and the number of its usable keys.
     pub fn signing_key_counts(&self) -> impl Iterator<Item = (&str, usize)> {
         self.listeners.iter().filter_map(|listener| Some((listener.config.name(), listener.jwks()?.key_count())))
+    }
+
+    /// Returns the name of each listener that accepts OAuth tokens, and the claim from which it reads groups.
+    pub fn groups_claims(&self) -> impl Iterator<Item = (&str, Option<&str>)> {
+        self.listeners.iter().filter(|it| it.jwks().is_some()).map(|it| (it.config.name(), it.groups_claim()))
+    }
+
+    /// Returns true if the OAuth clients of this node have groups.
+    pub fn reads_groups(&self) -> bool {
+        self.groups_claims().any(|(_, claim)| claim.is_some())
     }
 
     /// Returns every reloadable TLS context: client listeners, inter-node and metrics.

@@ -4,6 +4,7 @@
 //! Invariants: only [`SaslStep::Done`] yields an authenticated user, and failure messages for the client or the audit
 //! log never contain secrets.
 
+pub mod groups_claim;
 mod jwk;
 pub mod jwks;
 pub mod oauth;
@@ -13,6 +14,7 @@ pub mod scram;
 use std::time::Duration;
 
 use engine_client::sasl::Mechanism;
+use engine_metadata::acls::UserGroups;
 use engine_metadata::image::MetadataImage;
 
 use super::jaas::{self, JaasSources};
@@ -97,6 +99,8 @@ pub struct SaslContext<'a> {
 pub struct Identity {
     /// The user name, without the `User:` prefix.
     pub user: String,
+    /// The groups in the user's OAuth token, if the listener reads them.
+    pub groups: UserGroups,
     /// Whether the client authenticated with a delegation token.
     pub is_token_authenticated: bool,
     /// When the credential expires, in milliseconds since the Unix epoch; `None` if it never does.
@@ -104,9 +108,14 @@ pub struct Identity {
 }
 
 impl Identity {
-    /// Creates an identity for `user` that never expires.
+    /// Creates an identity for `user` that has no groups and never expires.
     pub fn for_user(user: &str) -> Identity {
-        Identity { user: user.to_owned(), is_token_authenticated: false, expiry_ms: None }
+        Identity {
+            user: user.to_owned(),
+            groups: UserGroups::default(),
+            is_token_authenticated: false,
+            expiry_ms: None,
+        }
     }
 }
 
@@ -179,9 +188,7 @@ impl Exchange {
             Exchange::Started(Mechanism::Plain) => {
                 sasl.users.authenticate(token).map(|identity| SaslStep::Done(Vec::new(), identity))
             }
-            Exchange::Started(Mechanism::OAuthBearer) => {
-                oauth::authenticate(token, sasl.validator.as_ref(), context.now_ms)
-            }
+            Exchange::Started(Mechanism::OAuthBearer) => oauth::authenticate(token, sasl.validator.as_ref(), context),
             Exchange::Started(Mechanism::Scram(mechanism)) => match scram::Challenge::new(mechanism, token, context) {
                 Ok(challenge) => {
                     return (SaslStep::Challenge(challenge.message()), Some(Exchange::Challenged(challenge.into())));

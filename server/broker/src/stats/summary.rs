@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use engine_metadata::acls::UserGroups;
 use engine_metadata::slow_nodes::{SlowNode, Treatment};
 use serde::{Deserialize, Serialize};
 
@@ -67,6 +68,20 @@ pub enum SummaryRequest {
     Marks(Vec<(String, i32)>),
     /// The indexes of the partitions whose remote tier is frozen, by topic. A broker may not know this request.
     Frozen,
+    /// [`ClientIdentity`]. A broker may not know this request.
+    Identity,
+}
+
+/// The identity that a broker has given to the client's connection.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ClientIdentity {
+    /// Such as `User:ada`.
+    pub principal: String,
+    /// The groups in the client's OAuth token, without `Group:`.
+    pub groups: UserGroups,
+    /// True if the broker reads the groups of OAuth tokens. Otherwise none of its clients has groups.
+    pub reads_groups: bool,
 }
 
 /// When a topic acknowledges records.
@@ -279,8 +294,8 @@ impl Slowness {
 #[derive(Debug)]
 pub(crate) struct CachedTotals {
     pub metadata_offset: i64,
-    /// The principal and the host of the client, if ACLs apply to it.
-    pub subject: Option<(String, String)>,
+    /// The principal, the host and the groups of the client, if ACLs apply to it.
+    pub subject: Option<(String, String, UserGroups)>,
     pub totals: Totals,
 }
 
@@ -566,6 +581,7 @@ mod tests {
             .with::<BTreeMap<String, Durability>>("the response to durability")
             .with::<Vec<Marks>>("the response to marks")
             .with::<BTreeMap<String, Vec<i32>>>("the response to frozen")
+            .with::<ClientIdentity>("the response to identity")
             .check("api-summary");
     }
 }

@@ -3,7 +3,7 @@
 //! Each parser returns the evident meaning, or refuses text that would match nothing. Stored text can come from any
 //! Kafka client, so the commands that list and delete select it with [`select`].
 
-use engine_metadata::acls::Host;
+use engine_metadata::acls::{GROUP_PREFIX, Host};
 
 const USER_TYPE: &str = "User";
 const WILDCARD: &str = "*";
@@ -29,7 +29,6 @@ pub(crate) fn user(text: &str) -> Result<String, String> {
     if let Some((kind, _)) = name.split_once(':').filter(|(kind, _)| is_known_type(kind)) {
         return Err(format!("the user {name:?} begins with the type {kind}, but a client is known only by its name"));
     }
-    let has_type = |part: &str| part.split_once(':').is_some_and(|(kind, _)| is_known_type(kind.trim()));
     if name.split([',', ';']).any(has_type) {
         return Err(format!("{text:?} is a list of users; give each separately"));
     }
@@ -40,7 +39,7 @@ pub(crate) fn user(text: &str) -> Result<String, String> {
     if explicit.is_none() {
         let literally = format!("For a user with exactly this name, write User:{name}");
         if let Some((kind, _)) = typed.filter(|(kind, _)| is_like_type(kind)) {
-            return Err(format!("{name:?} has the type {kind}, but every client has the type User. {literally}"));
+            return Err(format!("{name:?} has the type {kind}, but a user has the type User. {literally}"));
         }
         if name.contains(',') && !is_distinguished {
             return Err(format!("{name:?} looks like several users; give each separately. {literally}"));
@@ -61,9 +60,33 @@ fn check_not_quoted(name: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Like [`user`], but returns a principal such as `User:app`.
+/// Parses a [`user`], or a group such as `Group:sales`, into the principal of an ACL.
 pub(crate) fn principal(text: &str) -> Result<String, String> {
-    Ok(format!("{USER_TYPE}:{}", user(text)?))
+    match trim(text).split_at_checked(GROUP_PREFIX.len()) {
+        Some((kind, name)) if kind.eq_ignore_ascii_case(GROUP_PREFIX) => {
+            Ok(format!("{GROUP_PREFIX}{}", group(name.trim_start())?))
+        }
+        _ => Ok(format!("{USER_TYPE}:{}", user(text)?)),
+    }
+}
+
+/// Checks the name of a group. The provider chooses it, so it may have spaces, commas, colons and slashes.
+fn group(name: &str) -> Result<&str, String> {
+    if name.is_empty() {
+        return Err("the group's name is empty".to_owned());
+    }
+    if name.starts_with('*') || name.ends_with('*') {
+        return Err(format!("the group {name:?} is no pattern; name one group, or the user * for all users"));
+    }
+    if name.split([',', ';']).skip(1).any(has_type) {
+        return Err(format!("{name:?} is a list of principals; give each separately"));
+    }
+    check_not_quoted(name).map(|()| name)
+}
+
+/// Returns true if `text` begins like `User:`.
+fn has_type(text: &str) -> bool {
+    text.split_once(':').is_some_and(|(kind, _)| is_known_type(kind.trim()))
 }
 
 /// Parses the name of a SCRAM user whose password is set. A user that `exists` keeps its name, whatever its form.
@@ -185,6 +208,16 @@ mod tests {
         }
         for text in ["User:a,User:b", "User:CN=a; User:CN=b", "/O=x/CN=app", "\"app\""] {
             assert!(user(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_group_keeps_its_name() {
+        for (text, name) in [("group: Sales ", "Sales"), ("Group:/a/b c", "/a/b c"), ("Group:CN=a, O=b", "CN=a, O=b")] {
+            assert_eq!(principal(text), Ok(format!("Group:{name}")));
+        }
+        for text in ["Group:", "Group:*", "Group:a*", "Group:a,Group:b", "Group:\"a\"", "Role:a"] {
+            assert!(principal(text).is_err(), "{text}");
         }
     }
 

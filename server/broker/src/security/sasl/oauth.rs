@@ -4,10 +4,15 @@
 //! permits. A token cannot influence where keys come from.
 
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine};
+use engine_metadata::acls::{GROUPS_CLAIM_CONFIG, UserGroups};
+use engine_metadata::features;
+use engine_metadata::image::MetadataImage;
+use engine_runtime::version::Version;
 use serde_json::{Map, Value};
 
+use super::groups_claim::{GroupsClaim, NEEDS_UPGRADE};
 use super::jwks::Jwks;
-use super::{Identity, Mechanism, SaslFailure, SaslStep, parse_gs2_header};
+use super::{Identity, Mechanism, SaslContext, SaslFailure, SaslStep, parse_gs2_header};
 use crate::security::scope::{Configs, Scope};
 
 /// The error sent to the client for any rejected token. It does not reveal the reason.
@@ -21,10 +26,14 @@ const USER_BYTES: usize = 1 << 10;
 pub struct Validator {
     /// The public keys that verify token signatures.
     pub jwks: Jwks,
+    /// `None` if the listener's clients have no groups.
+    pub groups_claim: Option<GroupsClaim>,
     issuer: Option<String>,
     audiences: Vec<String>,
     skew_ms: i64,
     user_claim: String,
+    /// Names the user of a token without `user_claim`.
+    fallback_user_claim: Option<String>,
     scope_claim: String,
 }
 
@@ -50,15 +59,18 @@ impl Validator {
         }
         Ok(Some(Validator {
             jwks,
+            groups_claim: scope.text(GROUPS_CLAIM_CONFIG).map(GroupsClaim::parse).transpose()?,
             issuer,
             audiences,
             skew_ms: scope.number("sasl.oauthbearer.clock.skew.seconds") as i64 * 1000,
             user_claim: text("sasl.oauthbearer.sub.claim.name").unwrap_or_default(),
+            fallback_user_claim: text("sasl.oauthbearer.fallback.sub.claim.name"),
             scope_claim: text("sasl.oauthbearer.scope.claim.name").unwrap_or_default(),
         }))
     }
 
-    fn validate(&self, token: &str, now_ms: i64) -> Result<Identity, &'static str> {
+    /// Returns the identity in a valid token, without its groups, and all claims.
+    fn validate(&self, token: &str, now_ms: i64) -> Result<(Identity, Map<String, Value>), &'static str> {
         let malformed = "the token is not a signed JWT";
         let (signed, signature) = token.rsplit_once('.').filter(|_| token.len() <= MAX_TOKEN_BYTES).ok_or(malformed)?;
         let (header, claims) = signed.split_once('.').ok_or(malformed)?;
@@ -69,7 +81,18 @@ impl Validator {
         let algorithm = header.get("alg").and_then(Value::as_str).ok_or(malformed)?;
         let key_id = header.get("kid").map(|id| id.as_str().ok_or(malformed)).transpose()?;
         self.jwks.verify(key_id, algorithm, signed, signature)?;
-        self.check_claims(&decode_object(claims).ok_or(malformed)?, now_ms)
+        let claims = decode_object(claims).ok_or(malformed)?;
+        Ok((self.check_claims(&claims, now_ms)?, claims))
+    }
+
+    /// Returns the groups in the claims of a valid token.
+    fn groups(&self, claims: &Map<String, Value>, image: &MetadataImage) -> Result<UserGroups, &'static str> {
+        match &self.groups_claim {
+            None => Ok(UserGroups::default()),
+            // A node of an earlier release would ignore the groups of an HTTP caller, and so their Deny rules.
+            Some(_) if features::version(image) < Version::V4 => Err(NEEDS_UPGRADE),
+            Some(claim) => claim.read(claims),
+        }
     }
 
     fn check_claims(&self, claims: &Map<String, Value>, now_ms: i64) -> Result<Identity, &'static str> {
@@ -83,8 +106,9 @@ impl Validator {
         let matches_audience = |audience: &Value| {
             audience.as_array().map_or_else(|| is_audience(audience), |all| all.iter().any(is_audience))
         };
+        let user = claims.get(&self.user_claim).or_else(|| claims.get(self.fallback_user_claim.as_ref()?));
         // Reject surrounding whitespace. Kafka trims it, which lets a user named "admin " become admin.
-        let user = claims.get(&self.user_claim).and_then(Value::as_str).filter(|user| user.trim() == *user);
+        let user = user.and_then(Value::as_str).filter(|user| user.trim() == *user);
         match user.filter(|user| (1..=USER_BYTES).contains(&user.len())) {
             _ if last_ms <= now_ms || expiry_ms <= issue_ms => {
                 Err("the token has expired, according to its JWT exp claim")
@@ -136,7 +160,7 @@ fn check_unverified(scope: &Scope<'_>, claim: &str) -> Result<(), String> {
 pub(super) fn authenticate(
     message: &[u8],
     validator: Option<&Validator>,
-    now_ms: i64,
+    context: &SaslContext<'_>,
 ) -> Result<SaslStep, SaslFailure> {
     let (authorization_id, token) = parse(message)
         .ok_or_else(|| SaslFailure::invalid(Mechanism::OAuthBearer, "the OAUTHBEARER message is malformed"))?;
@@ -145,15 +169,22 @@ pub(super) fn authenticate(
         let reason = "the broker has no OAuth signing keys (JWKS) yet";
         return Err(SaslFailure { is_temporary: true, ..SaslFailure::new(reason, reason) });
     }
-    let identity = match validator
+    let (validator, (identity, claims)) = match validator
         .ok_or("the listener has no JWKS URL configured")
-        .and_then(|validator| validator.validate(token, now_ms))
+        .and_then(|validator| Ok((validator, validator.validate(token, context.now_ms)?)))
     {
-        Ok(identity) => identity,
+        Ok(valid) => valid,
         Err(reason) => return Ok(SaslStep::ErrorChallenge(SaslFailure::new(INVALID_TOKEN, reason))),
     };
     let Some(other) = authorization_id.filter(|id| *id != identity.user) else {
-        return Ok(SaslStep::Done(Vec::new(), identity));
+        return match validator.groups(&claims, context.image) {
+            Ok(groups) => Ok(SaslStep::Done(Vec::new(), Identity { groups, ..identity })),
+            // The holder of a valid token may know the reason.
+            Err(reason) => Err(SaslFailure {
+                user: Some(identity.user),
+                ..SaslFailure::new(format!("Authentication failed: {reason}"), reason)
+            }),
+        };
     };
     let message = format!(
         "Authentication failed: Client requested an authorization id ({other:.USER_BYTES$}) that is different from the token's principal name ({})",

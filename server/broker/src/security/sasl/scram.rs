@@ -118,8 +118,8 @@ impl Challenge {
         if expiry_ms.is_some_and(|ms| ms <= context.now_ms) {
             return Err("the delegation token has expired");
         }
-        let user = user_of(&token.owner).to_owned();
-        Ok((token.credential(self.mechanism), Identity { user, is_token_authenticated: true, expiry_ms }))
+        let owner = Identity::for_user(user_of(&token.owner));
+        Ok((token.credential(self.mechanism), Identity { is_token_authenticated: true, expiry_ms, ..owner }))
     }
 }
 

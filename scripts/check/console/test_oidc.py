@@ -166,3 +166,50 @@ def test_tls(corelog, tmp_path):
     tools.run(corelog, "cert", tmp_path / "certs", "--node", "localhost,127.0.0.1")
     with started(corelog, tmp_path, certificates=tmp_path / "certs") as (cluster, provider, _):
         operate(cluster, secure_login, api=Api(cluster.nodes[0].http, scheme="https"), ignore_https_errors=True)
+
+
+def test_groups(corelog, tmp_path):
+    def add_acl(ui):
+        ui.open("/acls")
+        log_in_as_admin(ui)
+        ui.start("Add ACLs")
+        ui.screenshot("group-acl-form")
+        ui.fill({"Principal": "Group:billing", "Resource name": "invoices"})
+        ui.dialog.get_by_label("read", exact=True).check()
+        assert "Group:billing" in ui.run_command()
+        ui.finish("Add")
+        expect(ui.column("ACLs", "Principal")).to_have_text(["Group:billing"])
+        expect(ui.main).not_to_contain_text("cannot match")
+        ui.screenshot("group-acl")
+        log_out(ui)
+
+    def member(ui):
+        ui.open("/topics")
+        sign_in(ui, provider, "ada")
+        expect(ui.column("Topics", "Topic")).to_have_text(["invoices"])
+        ui.open("/topics/invoices/records")
+        expect(ui.column("Records", "Value")).to_have_text(["one of the invoices"])
+        log_out(ui)
+
+    def non_members(ui):
+        # The node still has the connections of ada's last login.
+        provider.change(accounts=ACCOUNTS | {"ada": []})
+        for account in "ada", "bob":
+            sign_in(ui, provider, account)
+            expect(ui.main.get_by_role("alert").first).to_contain_text("Permission denied")
+            ui.screenshot("oidc-non-member")
+            log_out(ui)
+        ui.forget_failed_requests()
+
+    def too_many_groups(ui):
+        with ui.failing_request(401, CALLBACK):
+            sign_in(ui, provider, "eve")
+        expect_failure(ui, "too many groups", "too-many-groups")
+        wait_until("the reason in the audit log", lambda: re.search("OAUTHBEARER.*groups", cluster.nodes[0].printed()))
+
+    client = tmp_path / "client.properties"
+    client.write_text("security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\n"
+                      f'sasl.jaas.config=ScramLoginModule required username="admin" password="{PASSWORD}";\n')
+    with started(corelog, tmp_path, "--set sasl.oauthbearer.groups.claim.name=groups") as (cluster, provider, _):
+        steps = add_acl, member, non_members, too_many_groups
+        operate(cluster, *steps, environment={"CORELOG_COMMAND_CONFIG": str(client)})

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::broker::{Broker, Folder, await_some, command};
 use crate::http_api::client::{Http, Reply};
-use crate::http_api::http_address;
+use crate::http_api::{column, http_address};
 use crate::security::{self, write_file};
 
 const CONSOLE_URL: &str = "https://console.example.org/";
@@ -421,6 +421,37 @@ fn the_limits_on_logins_protect_the_provider() {
         assert_eq!(provider.state().requests, requests + usize::from(!is_limited));
         is_limited.then_some(())
     });
+}
+
+#[test]
+fn two_logins_of_one_user_share_nothing_if_their_groups_differ() {
+    let provider = Provider::start();
+    let flags = format!(
+        "{FLAGS} --set sasl.oauthbearer.groups.claim.name=groups --set super.users=User:a \
+         --set authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer"
+    );
+    let console = Console::start("oidc-groups", &provider, &flags);
+    let admin = console.http.log_in("a", "b");
+    ["t1", "t2", "t3", "t4"].iter().for_each(|topic| admin.create_topic(topic, 1));
+    let acl = json!({ "principal": "Group:billing", "operation": "read", "resource_type": "topic", "name": "*" });
+    admin.post("acls", json!({ "acls": [acl] })).expect(204);
+    admin.post("/registry/subjects/t1-value/versions", json!({ "schema": "\"string\"" })).expect(200);
+    let log_in = |groups: Value| {
+        provider.state().claims["groups"] = groups;
+        console.approve().finish()
+    };
+    let member = console.http.in_session(&log_in(json!(["billing"])).expect(200));
+    let other = console.http.in_session(&log_in(json!(["shipping"])).expect(200));
+
+    let first = await_some("the ACL", || Some(member.get("topics?limit=1").json()).filter(|it| it["total"] != 0));
+    let next = format!("topics?limit=1&cursor={}", first["next_cursor"].as_str().expect("a cursor"));
+    assert_eq!(column(&other.get(&next).expect(200).json()["items"], "name"), json!([]));
+    assert_eq!(member.get(&next).expect(200).json()["items"].as_array().map(Vec::len), Some(1));
+    for path in ["topics/t1/records", "topics/t1/schemas", "/registry/subjects/t1-value/versions/1"] {
+        assert_eq!([&member, &other, &member].map(|http| http.get(path).status), [200, 403, 200], "{path}");
+    }
+    let too_many = (0..257).map(|number| number.to_string());
+    assert_fails(log_in(too_many.collect()), 401, "too many groups");
 }
 
 /// Returns the output of `--check-config`, as an error if the configuration is invalid.

@@ -209,7 +209,9 @@ pub async fn delete(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
         })
         .collect();
     let valid: Vec<_> = filters.iter().filter_map(|filter| filter.as_ref().ok().cloned()).collect();
-    charge(broker, context, DELETED_COPIES * (valid.len() * broker.image().setting_bytes).min(MAX_DELETED_BYTES))?;
+    let all_bytes = broker.image().setting_bytes;
+    let matched_bytes: usize = valid.iter().map(|filter| only_match(filter).map_or(all_bytes, |it| it.bytes())).sum();
+    charge(broker, context, DELETED_COPIES * matched_bytes.min(MAX_DELETED_BYTES))?;
     let Some(ControllerReply::DeleteAcls(deleted)) =
         submit(broker, context, ControllerRequest::DeleteAcls(valid)).await
     else {
@@ -226,6 +228,20 @@ pub async fn delete(broker: &Rc<Broker>, context: &RequestContext) -> Result<Res
         DeleteAclsFilterResult { error_code, error_message, matching_acls }
     });
     context.respond(&DeleteAclsResponse { filter_results: filter_results.collect(), ..Default::default() })
+}
+
+/// Returns the one ACL that `filter` can match, if it gives every field.
+fn only_match(filter: &AclFilter) -> Option<AclBinding> {
+    let PatternFilter::Of(pattern) = filter.pattern else { return None };
+    Some(AclBinding {
+        resource: ResourcePattern { kind: filter.kind?, pattern, name: filter.name.clone()? },
+        rule: AclRule {
+            principal: filter.principal.clone()?,
+            host: filter.host.clone()?,
+            operation: filter.operation?,
+            permission: filter.permission?,
+        },
+    })
 }
 
 fn matching(binding: &AclBinding) -> DeleteAclsMatchingAcl<'_> {

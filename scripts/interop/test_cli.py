@@ -224,3 +224,23 @@ def test_quotas(broker):
     broker.run("quota delete --user app --default-client-id --yes")
     broker.run("quota delete --ip 10.0.0.1 --yes")
     assert broker.json("quota list") == []
+
+
+def test_apply_and_export(broker):
+    file = "".join(
+        f"[[topic]]\nname='git.{number}'\nconfig.retention.ms='1d'\n"
+        f"[[acl]]\nprincipal='git'\ntopic='git.{number}'\noperations=['read', 'write']\n"
+        f"[[quota]]\nuser='git'\nclient-id='{number}'\nproduce='1MiB/s'\n"
+        for number in range(3)
+    )
+    scope = "--scope topics=git. --scope principal=git"
+    broker.run("apply -f - --yes", input=file)
+    export = broker.run(f"export {scope}")
+    assert export.count("[[") == 9 and export.count('config."retention.ms" = "1d"') == 3, export
+    broker.run("topic alter git.1 -c segment.ms=1h")
+    broker.run("acl set --user git --group g --operation read")
+    broker.run("quota set --user git --mutations 5")
+    drift = broker.try_run(f"apply -f - --check {scope}", input=export)
+    assert drift.returncode == 3 and all(it in drift.stdout for it in ["~ git.1", "- ACL", "- quota"]), drift
+    broker.run(f"apply -f - --yes --prune --prune-configs {scope}", input=export)
+    assert broker.run(f"export {scope}") == export

@@ -1,9 +1,12 @@
 //! Lists, creates and deletes ACLs.
 
-use std::collections::BTreeSet;
+pub(crate) mod change;
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use engine_metadata::acls::{CLUSTER_NAME, Defect};
 use serde::Serialize;
+use wire::protocol::ErrorCode;
 use wire::protocol::messages::create_acls::{AclCreation, CreateAclsRequest};
 use wire::protocol::messages::delete_acls::{DeleteAclsFilter, DeleteAclsRequest};
 use wire::protocol::messages::describe_acls::DescribeAclsRequest;
@@ -118,6 +121,24 @@ impl Acl {
             .or_else(name_defect)
     }
 
+    /// Returns the resource in words, such as `the topic prefix orders.`.
+    pub(crate) fn describe_resource(&self) -> String {
+        match (self.resource_type, self.pattern) {
+            ("cluster", _) => "the cluster".to_owned(),
+            (kind, "prefixed") => format!("the {kind} prefix {}", self.name),
+            (kind, _) => format!("the {kind} {}", self.name),
+        }
+    }
+
+    /// Joins the ACLs that differ only in their operation. Each key has the operation `all` in place of its own.
+    pub(crate) fn grouped<'a>(acls: impl IntoIterator<Item = &'a Acl>) -> BTreeMap<Acl, Vec<&'static str>> {
+        let mut groups = BTreeMap::<Acl, Vec<_>>::new();
+        for acl in acls {
+            groups.entry(Acl { operation: "all", ..acl.clone() }).or_default().push(acl.operation);
+        }
+        groups
+    }
+
     /// Returns the operations that mean something on a resource of `resource_type`.
     pub(crate) fn operations_on(resource_type: &str) -> Names {
         match resource_type {
@@ -179,8 +200,32 @@ impl AdminClient {
         })
     }
 
+    /// Like [`AdminClient::acls`], but returns `None` if the cluster has no authorizer.
+    pub(crate) fn enforced_acls(&self) -> AdminResult<Option<BTreeSet<Acl>>> {
+        match self.acls() {
+            Err(error) if error.code == Some(ErrorCode::SecurityDisabled) => Ok(None),
+            acls => acls.map(Some),
+        }
+    }
+
     /// Creates the ACLs. One that exists already is no error.
     pub(crate) fn create_acls(&self, acls: &[Acl]) -> AdminResult<()> {
+        self.send_new_acls(acls).map(|()| self.await_acls(acls, &[]))
+    }
+
+    /// Deletes exactly these ACLs. One that does not exist is no error.
+    pub(crate) fn delete_acls(&self, acls: &[Acl]) -> AdminResult<()> {
+        self.send_deleted_acls(acls).map(|()| self.await_acls(&[], acls))
+    }
+
+    fn await_acls(&self, added: &[Acl], removed: &[Acl]) {
+        self.await_visible(|| {
+            let all = self.acls()?;
+            Ok(added.iter().all(|acl| all.contains(acl)) && !removed.iter().any(|acl| all.contains(acl)))
+        });
+    }
+
+    fn send_new_acls(&self, acls: &[Acl]) -> AdminResult<()> {
         for acls in acls.chunks(MAX_BATCH) {
             let creations = acls.iter().map(|it| AclCreation {
                 resource_type: code_of(RESOURCE_TYPES, it.resource_type),
@@ -203,12 +248,10 @@ impl AdminClient {
                 },
             )?;
         }
-        self.await_visible(|| self.acls().map(|all| acls.iter().all(|acl| all.contains(acl))));
         Ok(())
     }
 
-    /// Deletes exactly these ACLs. One that does not exist is no error.
-    pub(crate) fn delete_acls(&self, acls: &[Acl]) -> AdminResult<()> {
+    fn send_deleted_acls(&self, acls: &[Acl]) -> AdminResult<()> {
         for acls in acls.chunks(MAX_BATCH) {
             let filters = acls.iter().map(|it| DeleteAclsFilter {
                 resource_type_filter: code_of(RESOURCE_TYPES, it.resource_type),
@@ -234,7 +277,6 @@ impl AdminClient {
                 },
             )?;
         }
-        self.await_visible(|| self.acls().map(|all| !acls.iter().any(|acl| all.contains(acl))));
         Ok(())
     }
 }

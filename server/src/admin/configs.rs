@@ -12,12 +12,12 @@ use wire::protocol::messages::incremental_alter_configs::{
     AlterConfigsResource, AlterableConfig, IncrementalAlterConfigsRequest,
 };
 
-use super::client::{AdminClient, Target};
-use super::error::{AdminError, AdminResult, check_resource};
+use super::client::{AdminClient, Target, is_postponed, leaves_outcome_unknown};
+use super::error::{AdminResult, check_resource};
 use super::routing::{Results, in_parallel, omitted};
 
 /// The resource type code of topics.
-const TOPIC: i8 = 2;
+pub(super) const TOPIC: i8 = 2;
 /// The resource type code of brokers.
 const BROKER: i8 = 4;
 /// The most topics in one request. A description has about 2 KiB for each.
@@ -203,24 +203,29 @@ impl AdminClient {
         validate_only: bool,
     ) -> AdminResult<()> {
         let (target, resource_type, name) = resource.address();
-        self.alter_resources(target, resource_type, &[(&name, changes)], validate_only, |_, error| error)
+        self.alter_resources(target, resource_type, &[(&name, changes.clone())], validate_only)?.remove(0)
     }
 
-    /// Lets the cluster check the changes to distinct topics. An error names its topic.
-    pub(super) fn validate_topic_configs(&self, topics: &[(&str, &ConfigChanges)]) -> AdminResult<()> {
-        let validate = |topics| self.alter_resources(Target::Any, TOPIC, topics, true, |name, error| error.about(name));
-        topics.chunks(MAX_TOPICS).try_for_each(validate)
+    /// Like [`AdminClient::alter_configs`], for distinct topics in one request. Returns the outcome of each, in order.
+    pub(super) fn alter_topic_configs(
+        &self,
+        topics: &[(&str, ConfigChanges)],
+        validate_only: bool,
+    ) -> Vec<AdminResult<()>> {
+        if topics.is_empty() {
+            return Vec::new();
+        }
+        let outcomes = self.alter_resources(Target::Any, TOPIC, topics, validate_only);
+        outcomes.unwrap_or_else(|error| vec![Err(error); topics.len()])
     }
 
-    /// `explain` receives the name and the error of the first resource that fails.
     fn alter_resources(
         &self,
         target: Target<'_>,
         resource_type: i8,
-        changes: &[(&str, &ConfigChanges)],
+        changes: &[(&str, ConfigChanges)],
         validate_only: bool,
-        explain: fn(&str, AdminError) -> AdminError,
-    ) -> AdminResult<()> {
+    ) -> AdminResult<Vec<AdminResult<()>>> {
         let resources = changes.iter().map(|(name, changes)| {
             let configs = changes.iter().map(|(name, value)| AlterableConfig {
                 name: name.as_str().into(),
@@ -232,14 +237,17 @@ impl AdminClient {
         });
         let request = IncrementalAlterConfigsRequest { resources: resources.collect(), validate_only };
         self.change_idempotent(target, &request, 0..=1, |response| {
-            if response.responses.len() < changes.len() {
-                return Err(omitted());
-            }
-            response.responses.iter().try_for_each(|it| {
-                let message = it.error_message.as_deref();
-                check_resource(ApiKey::IncrementalAlterConfigs, &it.resource_name, it.error_code, message)
-                    .map_err(|error| explain(&it.resource_name, error))
-            })
+            let by_name = BTreeMap::from_iter(response.responses.iter().map(|it| (&*it.resource_name, it)));
+            let outcomes = changes.iter().map(|(name, _)| {
+                let it = by_name.get(name).ok_or_else(omitted)?;
+                match check_resource(ApiKey::IncrementalAlterConfigs, name, it.error_code, it.error_message.as_deref())
+                {
+                    // The client repeats the whole request, or reports its unknown outcome.
+                    Err(error) if is_postponed(&error) || leaves_outcome_unknown(&error) => Err(error),
+                    outcome => Ok(outcome),
+                }
+            });
+            outcomes.collect()
         })
     }
 }

@@ -1,6 +1,9 @@
 //! Lists, creates, changes, trims and deletes topics.
 
+mod batch;
+mod changes;
 mod draft;
+mod inventory;
 mod removal;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,14 +12,12 @@ use std::time::Duration;
 use corelog_broker::stats::summary::Durability;
 use engine_metadata::configs::topic_configs::DURABILITY;
 use serde::Serialize;
-use wire::protocol::messages::create_partitions::{CreatePartitionsRequest, CreatePartitionsTopic};
-use wire::protocol::messages::create_topics::{CreatableTopic, CreatableTopicConfig, CreateTopicsRequest};
 use wire::protocol::messages::delete_records::{DeleteRecordsPartition, DeleteRecordsRequest, DeleteRecordsTopic};
 use wire::protocol::{ApiKey, Uuid};
 
-use self::draft::Draft;
+use self::draft::{Draft, check_counts};
 use super::client::{AdminClient, Target};
-use super::configs::{ConfigChanges, ConfigResource, ConfigSource, Configs};
+use super::configs::{ConfigChanges, ConfigResource, Configs};
 use super::error::{AdminError, AdminResult, ErrorKind, check_resource};
 use super::metadata::{PartitionInfo, TopicInfo, TopicPartition, as_text};
 use super::offsets::{OffsetSpec, Position};
@@ -78,7 +79,7 @@ pub(crate) struct PartitionDescription {
 }
 
 /// The wanted state of a topic. A count of `None` keeps the current one, or takes the cluster's default.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(crate) struct TopicSpec {
     pub name: String,
     pub partitions: Option<i32>,
@@ -87,7 +88,7 @@ pub(crate) struct TopicSpec {
 }
 
 /// The difference between a topic and its [`TopicSpec`]. The cluster has validated it.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct TopicChange {
     pub name: String,
@@ -105,7 +106,7 @@ pub(crate) struct TopicChange {
     pub moves_compacted_keys: bool,
 }
 
-#[derive(Debug, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ConfigChange {
     pub name: String,
@@ -123,6 +124,21 @@ impl ConfigChange {
 }
 
 impl TopicChange {
+    /// Returns the change that creates a topic. A count is -1 until the cluster has told its default.
+    fn creation(spec: &TopicSpec) -> TopicChange {
+        let set = spec.configs.iter().filter(|(_, value)| value.is_some());
+        TopicChange {
+            name: spec.name.clone(),
+            old_partitions: None,
+            partitions: spec.partitions.unwrap_or(-1),
+            replicas: spec.replicas.unwrap_or(-1),
+            configs: set.map(|(name, new)| ConfigChange { name: name.clone(), old: None, new: new.clone() }).collect(),
+            may_delete_records: false,
+            max_deleted_records: Some(0),
+            moves_compacted_keys: false,
+        }
+    }
+
     fn config_changes(&self) -> ConfigChanges {
         self.configs.iter().map(|it| (it.name.clone(), it.new.clone())).collect()
     }
@@ -130,6 +146,15 @@ impl TopicChange {
     pub(crate) fn is_empty(&self) -> bool {
         self.old_partitions == Some(self.partitions) && self.configs.is_empty()
     }
+}
+
+/// The differences between topics and their [`TopicSpec`]s.
+#[derive(Debug, Default)]
+pub(crate) struct TopicComparison {
+    /// None is empty. They are still to be validated with [`AdminClient::change_topics`].
+    pub changes: Vec<TopicChange>,
+    /// The differences that no change can remove, such as surplus partitions. Each error names its topic.
+    pub conflicts: Vec<AdminError>,
 }
 
 /// A change of a topic that has failed.
@@ -158,6 +183,11 @@ pub(crate) struct Trim {
 /// must have passed through [`AdminClient::mark_moves`].
 pub(crate) fn replication_factor(topic: &TopicInfo) -> usize {
     topic.partitions.iter().map(|it| it.replicas.len() - it.adding_replicas.len()).min().unwrap_or(0)
+}
+
+/// Returns true for the configs that belong to a reassignment, not to the topic's definition.
+fn is_throttle(config: &str) -> bool {
+    config.ends_with(".replication.throttled.replicas")
 }
 
 impl AdminClient {
@@ -273,63 +303,27 @@ impl AdminClient {
 
     /// Creates a topic. With `validate_only`, the cluster only checks that it could.
     pub(crate) fn create_topic(&self, spec: &TopicSpec, validate_only: bool) -> AdminResult<TopicChange> {
-        let configs = spec.configs.iter().filter_map(|(name, value)| Some((name.as_str(), value.as_deref()?)));
-        let config = |(name, value): (&str, &str)| CreatableTopicConfig {
-            name: name.to_owned().into(),
-            value: Some(value.to_owned().into()),
-        };
-        let topic = CreatableTopic {
-            name: spec.name.as_str().into(),
-            num_partitions: spec.partitions.unwrap_or(-1),
-            replication_factor: spec.replicas.unwrap_or(-1),
-            assignments: Vec::new(),
-            configs: configs.clone().map(config).collect(),
-        };
-        let request = CreateTopicsRequest { topics: vec![topic], timeout_ms: self.timeout_ms(), validate_only };
-        let (partitions, replicas, is_relaxed) = self.change(Target::Any, &request, 5..=7, |response| {
-            let result = response.topics.first().ok_or_else(omitted)?;
-            check_resource(ApiKey::CreateTopics, &spec.name, result.error_code, result.error_message.as_deref())?;
-            let durability = result.configs.iter().flatten().find(|it| *it.name == *DURABILITY);
-            let is_relaxed = durability.is_some_and(|it| it.value.as_deref() == Some(RELAXED));
-            Ok((result.num_partitions, result.replication_factor, is_relaxed))
-        })?;
-        if !validate_only {
-            self.await_topic(&spec.name, |topic| topic.is_some());
+        self.send_change(TopicChange::creation(spec), validate_only).map_err(|failed| failed.error)
+    }
+
+    /// Compares topics with `specs`, which needs only the permissions to describe them and their configs. With `prune`,
+    /// the changes remove the configs that a spec does not list, except for a `durability` that the topic would get as
+    /// a new topic.
+    pub(crate) fn compare_topics(&self, specs: &[TopicSpec], prune: bool) -> AdminResult<TopicComparison> {
+        if specs.is_empty() {
+            return Ok(TopicComparison::default());
         }
-        let mut configs = BTreeMap::from_iter(configs);
-        // The cluster's default is stored in the topic, so it belongs to the change.
-        configs.extend(is_relaxed.then_some((DURABILITY, RELAXED)));
-        let configs =
-            configs.into_iter().map(|(name, new)| ConfigChange { name: name.into(), old: None, new: Some(new.into()) });
-        Ok(TopicChange {
-            name: spec.name.clone(),
-            old_partitions: None,
-            // The response has -1 for a client without DescribeConfigs on the topic.
-            partitions: spec.partitions.unwrap_or(partitions),
-            replicas: spec.replicas.unwrap_or(replicas),
-            configs: configs.collect(),
-            may_delete_records: false,
-            max_deleted_records: Some(0),
-            moves_compacted_keys: false,
-        })
-    }
-
-    fn await_topic(&self, name: &str, holds: impl Fn(Option<TopicInfo>) -> bool) {
-        self.await_visible(|| Ok(holds(self.find_topics(&[name])?.remove(name).and_then(Result::ok))));
-    }
-
-    /// Plans the changes that bring the topics to `specs`, creating those that are missing. With `prune`, the configs
-    /// that a spec does not list are removed, except for a `durability` that the topic would get as a new topic.
-    /// Nothing is changed, and one impossible change fails the whole plan.
-    pub(crate) fn plan_topics(&self, specs: &[TopicSpec], prune: bool) -> AdminResult<Vec<TopicChange>> {
-        let names: Vec<&str> = specs.iter().map(|spec| spec.name.as_str()).collect();
-        let mut topics = self.find_topics(&names)?;
+        let mut topics = self.find_topics(&Vec::from_iter(specs.iter().map(|spec| spec.name.as_str())))?;
         self.mark_moves(topics.values_mut().flatten());
-        let configs = self.topic_configs(&names, None)?;
-        let durabilities = if prune { self.durabilities(&names)? } else { BTreeMap::new() };
+        let existing = Vec::from_iter(topics.values().flatten().map(|topic| topic.name.as_str()));
+        let configs = self.topic_configs(&existing, None)?;
+        let durabilities = if prune { self.durabilities(&existing)? } else { BTreeMap::new() };
         let mut drafts = Vec::new();
         let mut changes = BTreeMap::new();
-        let mut plan = |spec: &TopicSpec| {
+        let mut conflicts = Vec::new();
+        // A cluster compares the new names of one request only with those that it has already.
+        let mut new_names = BTreeMap::new();
+        let mut compare = |spec: &TopicSpec| {
             match topics.get(&spec.name).ok_or_else(omitted)? {
                 Ok(topic) => {
                     let configs = configs.get(&spec.name).ok_or_else(omitted)?.as_ref().map_err(Clone::clone)?;
@@ -337,29 +331,30 @@ impl AdminClient {
                     if durabilities.get(&spec.name).is_some_and(|it| it.is_relaxed && it.is_relaxed_by_default) {
                         spec.configs.entry(DURABILITY.to_owned()).or_insert(Some(RELAXED.to_owned()));
                     }
-                    let draft = Draft::new(topic, configs, &spec, prune)?;
-                    self.add_partitions(&draft.change, true)?;
-                    drafts.push(draft);
+                    conflicts.extend(check_counts(topic, &spec).err().map(|error| error.about(&spec.name)));
+                    drafts.push(Draft::new(topic, configs, &spec, prune)?);
                 }
                 Err(error) if error.kind == ErrorKind::NotFound => {
-                    changes.insert(spec.name.clone(), self.create_topic(spec, true)?);
+                    if let Some(other) = new_names.insert(spec.name.replace('.', "_"), spec.name.clone()) {
+                        let reason = format!("The name collides with {other}, because '.' and '_' count as equal");
+                        return Err(AdminError::invalid(reason));
+                    }
+                    changes.insert(spec.name.clone(), TopicChange::creation(spec));
                 }
                 Err(error) => return Err(error.clone()),
             }
             Ok(())
         };
-        specs.iter().try_for_each(|spec| plan(spec).map_err(|error| error.about(&spec.name)))?;
-        let altered = drafts.iter().filter(|it| !it.change.configs.is_empty());
-        let altered = Vec::from_iter(altered.map(|it| (it.topic.name.as_str(), it.change.config_changes())));
-        self.validate_topic_configs(&Vec::from_iter(altered.iter().map(|(name, configs)| (*name, configs))))?;
+        specs.iter().try_for_each(|spec| compare(spec).map_err(|error| error.about(&spec.name)))?;
         changes.extend(self.assess_changes(drafts).into_iter().map(|change| (change.name.clone(), change)));
-        Ok(specs.iter().filter_map(|spec| changes.remove(&spec.name)).collect())
+        let changes = specs.iter().filter_map(|spec| changes.remove(&spec.name)).filter(|change| !change.is_empty());
+        Ok(TopicComparison { changes: changes.collect(), conflicts })
     }
 
     /// Plans the change that brings an existing topic to `spec`.
     ///
     /// An unchanged `durability=relaxed` is a change if setting it again extends it to `acks=all` with followers.
-    /// [`AdminClient::plan_topics`] never plans that, because an old file must not weaken a topic after an upgrade.
+    /// [`AdminClient::compare_topics`] never plans that, because an old file must not weaken a topic after an upgrade.
     pub(crate) fn plan_topic(&self, spec: &TopicSpec) -> AdminResult<TopicChange> {
         let topic = self.topic_with_moves(&spec.name)?;
         let configs = match self.configs(ConfigResource::Topic(&spec.name)) {
@@ -367,6 +362,7 @@ impl AdminClient {
             Err(error) if error.kind == ErrorKind::Denied && spec.configs.is_empty() => Configs::new(),
             configs => configs?,
         };
+        check_counts(&topic, spec)?;
         let mut change = self.assess_changes(vec![Draft::new(&topic, &configs, spec, false)?]).remove(0);
         let relaxed = Some(RELAXED.to_owned());
         if spec.configs.get(DURABILITY) == Some(&relaxed)
@@ -375,57 +371,16 @@ impl AdminClient {
         {
             change.configs.push(ConfigChange { name: DURABILITY.to_owned(), old: relaxed.clone(), new: relaxed });
         }
-        self.send_change(&change, true).map_err(|failed| failed.error)?;
-        Ok(change)
+        self.send_change(change, true).map_err(|failed| failed.error)
     }
 
     /// Makes a planned change. If it fails halfway, a new plan contains the rest.
     pub(crate) fn change_topic(&self, change: &TopicChange) -> Result<(), FailedChange> {
-        self.send_change(change, false)
+        self.send_change(change.clone(), false).map(drop)
     }
 
-    fn send_change(&self, change: &TopicChange, validate_only: bool) -> Result<(), FailedChange> {
-        let TopicChange { name, partitions, replicas, .. } = change;
-        let configs = change.config_changes();
-        if change.old_partitions.is_none() {
-            let (partitions, replicas) = (Some(*partitions), Some(*replicas));
-            self.create_topic(&TopicSpec { name: name.clone(), partitions, replicas, configs }, validate_only)?;
-            return Ok(());
-        }
-        if !configs.is_empty() {
-            self.alter_configs(ConfigResource::Topic(name), &configs, validate_only)?;
-        }
-        self.add_partitions(change, validate_only).map_err(|error| {
-            let is_partial = !validate_only && !configs.is_empty();
-            let note = "The configs were changed, but the partitions were not added";
-            FailedChange { error: if is_partial { error.and(note) } else { error }, is_partial }
-        })?;
-        if !validate_only && !configs.is_empty() {
-            self.await_visible(|| {
-                let current = self.configs(ConfigResource::Topic(name))?;
-                let own = |name| current.get(name).filter(|it| it.source == ConfigSource::Topic)?.value.as_ref();
-                Ok(configs.iter().all(|(name, value)| own(name) == value.as_ref()))
-            });
-        }
-        Ok(())
-    }
-
-    /// Adds the partitions that `change` gives an existing topic, if any.
-    fn add_partitions(&self, change: &TopicChange, validate_only: bool) -> AdminResult<()> {
-        let TopicChange { name, partitions, old_partitions, .. } = change;
-        if *old_partitions == Some(*partitions) {
-            return Ok(());
-        }
-        let topics = vec![CreatePartitionsTopic { name: name.as_str().into(), count: *partitions, assignments: None }];
-        let request = CreatePartitionsRequest { topics, timeout_ms: self.timeout_ms(), validate_only };
-        self.change(Target::Any, &request, 0..=3, |response| {
-            let result = response.results.first().ok_or_else(omitted)?;
-            check_resource(ApiKey::CreatePartitions, name, result.error_code, result.error_message.as_deref())
-        })?;
-        if !validate_only {
-            self.await_topic(name, |topic| topic.is_none_or(|it| it.partitions.len() >= *partitions as usize));
-        }
-        Ok(())
+    fn send_change(&self, mut change: TopicChange, validate_only: bool) -> Result<TopicChange, FailedChange> {
+        self.change_topics(std::slice::from_mut(&mut change), validate_only).remove(0).map(|()| change)
     }
 
     /// Plans to delete the records before `to` in `partitions`, or else in all partitions. Partitions without such

@@ -12,6 +12,7 @@ mod completion;
 mod context;
 pub mod elect;
 pub mod explain;
+mod export;
 pub mod features;
 mod framed;
 pub mod generate;
@@ -64,7 +65,7 @@ Usage: corelog [serve] [FLAGS]   run a broker, by default on 127.0.0.1:9092
        corelog COMMAND ...       use a cluster, chosen with -b HOST:PORT
 
 Commands:
-  Data         topic, group, schema, txn, apply
+  Data         topic, group, schema, txn, apply, export
   Diagnosis    explain, top, client, bundle, log
   Cluster      cluster, node, mirror, remote, metadata
   Security     cert, user, acl, quota
@@ -150,8 +151,12 @@ pub enum Command {
     Group(Family<group::GroupCommand>),
     /// Register, check and import Avro, Protobuf and JSON schemas
     Schema(schema::SchemaArgs),
-    /// Create and change topics to match a file. Shows the differences first, and never deletes a topic
+    /// Change topics, ACLs and quotas to match files. Shows the differences first, and never deletes a topic
     Apply(apply::ApplyArgs),
+    /// Print the topics, ACLs and quotas as a file for corelog apply
+    ///
+    /// Leaves out internal and mirrored topics, replication throttles, users and broker configs
+    Export(export::ExportArgs),
     /// Manage access control lists (ACLs)
     Acl(Family<acl::AclCommand>),
     /// Manage SCRAM users
@@ -261,6 +266,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Topic(family) => topic::run(family),
         Command::Schema(args) => schema::run(args),
         Command::Apply(args) => apply::run(args),
+        Command::Export(args) => export::run(args),
         Command::Acl(family) => acl::run(family),
         Command::User(family) => user::run(family),
         Command::Quota(family) => quota::run(family),

@@ -7,12 +7,12 @@ use serde_json::json;
 use super::args::{ConfirmArgs, Family};
 use super::outcome::{Failure, Outcome, SUCCESS};
 use super::output::{DRY_RUN, note, size, table};
-use crate::admin::quotas::{Quota, QuotaEntity};
+use crate::admin::quotas::{Quota, QuotaEntity, describe_entity};
 use crate::admin::values;
 use crate::admin::values::names;
 
 /// The flag and Kafka's key of each limit.
-const LIMITS: [(&str, &str); 5] = [
+pub(super) const LIMITS: [(&str, &str); 5] = [
     ("produce", "producer_byte_rate"),
     ("consume", "consumer_byte_rate"),
     ("request-percentage", "request_percentage"),
@@ -91,7 +91,7 @@ pub struct Limits {
     connections: Option<u32>,
 }
 
-fn positive(text: &str) -> Result<f64, String> {
+pub(super) fn positive(text: &str) -> Result<f64, String> {
     text.parse()
         .ok()
         .filter(|number: &f64| number.is_finite() && *number > 0.0)
@@ -99,7 +99,7 @@ fn positive(text: &str) -> Result<f64, String> {
 }
 
 /// Parses the name of a user, a client id or an address. A client id stays as it is, because any text is a valid one.
-fn parse_name(entity_type: &str, text: &str) -> Result<String, String> {
+pub(super) fn parse_name(entity_type: &str, text: &str) -> Result<String, String> {
     let name = match entity_type {
         "user" => names::user(text)?,
         "ip" => text.trim().to_owned(),
@@ -211,21 +211,26 @@ pub(super) fn run(Family { command, client }: Family<QuotaCommand>) -> Outcome {
 
 fn render(quotas: &[Quota]) -> String {
     let rows = quotas.iter().flat_map(|quota| {
-        let parts = quota.entity.iter().rev().map(|(entity_type, name)| match name {
-            Some(name) => format!("{entity_type} {name}"),
-            None => format!("default {entity_type}"),
-        });
         let mark = if defect(quota).is_some() { " (mistyped?)" } else { "" };
-        let entity = parts.collect::<Vec<_>>().join(", ") + mark;
-        quota.limits.iter().map(move |(key, value)| {
-            let flag = LIMITS.iter().find(|(_, known)| known == key).map_or(key.as_str(), |(flag, _)| flag);
-            let value = match flag {
-                "produce" | "consume" => format!("{}/s", size(*value as u64)),
-                "request-percentage" => format!("{value}%"),
-                _ => format!("{value}/s"),
-            };
-            [entity.clone(), flag.to_owned(), value]
-        })
+        let entity = describe_entity(&quota.entity) + mark;
+        quota
+            .limits
+            .iter()
+            .map(move |(key, value)| [entity.clone(), flag_of(key).to_owned(), render_limit(key, *value)])
     });
     table(["CLIENTS", "LIMIT", "VALUE"], rows)
+}
+
+/// Returns the flag for the limit with Kafka's `key`, or an unknown key as it is.
+pub(super) fn flag_of(key: &str) -> &str {
+    LIMITS.iter().find(|(_, known)| *known == key).map_or(key, |(flag, _)| flag)
+}
+
+/// Returns the value of the limit with Kafka's `key`, with its unit.
+pub(super) fn render_limit(key: &str, value: f64) -> String {
+    match flag_of(key) {
+        "produce" | "consume" => format!("{}/s", size(value as u64)),
+        "request-percentage" => format!("{value}%"),
+        _ => format!("{value}/s"),
+    }
 }

@@ -268,45 +268,6 @@ fn produce_and_consume_survive_the_loss_of_the_leader() {
 }
 
 #[test]
-fn apply_shows_a_diff_and_converges() {
-    let (folder, _broker, cli) = single_node("commands-apply");
-    let apply = |text: &str, flags: &str| {
-        write_file(&folder, "topics.toml", text);
-        cli.with(&["-f", &folder.path("topics.toml").to_string_lossy()]).run(&format!("apply {flags}"))
-    };
-    cli.ok("topic create old -c segment.ms=1h");
-    let file = "[[topic]]\nname = 'new'\npartitions = 2\nconfig = { cleanup.policy = ['compact', 'delete'] }\n\
-                [[topic]]\nname = 'old'\npartitions = 3\nreplicas = 1\n[topic.config]\n'retention.ms' = '1d'\n";
-    let diff = "+ new: 2 partitions, 1 replica\n    cleanup.policy: compact,delete\n~ old\n    partitions: 1 -> 3\n    \
-                retention.ms: 604800000 (7 d) -> 86400000 (1 d)\n    This can delete records: up to 0 records.\n";
-    assert_eq!(apply(file, "").expect_status(2).stdout, diff);
-    apply(file, "--dry-run").expect_status(0);
-    for (wrong, right, message) in [
-        ("replicas = 2", "replicas = 1", "topic alter --replicas 2 old"),
-        ("partition = 3", "partitions = 3", "unknown field `partition`"),
-        ("'new'", "'old'", "listed twice"),
-        ("'soon'", "'1d'", "retention.ms"),
-    ] {
-        let ran = apply(&file.replace(right, wrong), "--yes").expect_status(1);
-        assert!(ran.stderr.contains(message), "{ran:?}");
-    }
-    assert_eq!(cli.json("topic list").as_array().map(Vec::len), Some(1));
-
-    // Of two concurrent runs, one may fail before or after its first change. A further run finishes the work.
-    write_file(&folder, "topics.toml", file);
-    let with_file = cli.with(&["-f", &folder.path("topics.toml").to_string_lossy()]);
-    let runs = [(); 2].map(|()| with_file.command("apply --yes").spawn().expect("the process runs"));
-    for run in runs {
-        let ran = Ran::from(run.wait_with_output().expect("the process ends"));
-        assert!(matches!(ran.status, 0 | 1 | 3), "{ran:?}");
-    }
-    apply(file, "--yes").expect_status(0);
-    assert_eq!(apply(file, "--json").expect_status(0).json()["changes"], json!([]));
-    let pruned = apply(file, "--prune-configs --yes --json").expect_status(0).json();
-    assert_eq!(pruned["changes"][0]["configs"], json!([{"name": "segment.ms", "old": "3600000", "new": null}]));
-}
-
-#[test]
 #[ignore = "long"]
 fn users_acls_and_quotas_take_effect() {
     let folder = Folder::new("commands-security");

@@ -82,6 +82,42 @@ fn the_requests_of_a_command_do_not_grow_with_its_topics() {
 }
 
 #[test]
+fn the_requests_of_apply_and_export_do_not_grow_with_the_files() {
+    let folder = Folder::new("many-topics-apply");
+    let (broker, http) = start_with_metrics(&folder, &[WITH_ACLS, ["--set", "super.users=User:ANONYMOUS"]].concat());
+    let cli = &Cli::new(broker.address);
+    for round in 1..=2 {
+        assert_same_requests(http, "apply", |name, topics| {
+            let tables = |name: &String| {
+                format!(
+                    "[[topic]]\nname = '{name}'\npartitions = {round}\nconfig.retention.ms = '{round}h'\n\
+                     [[acl]]\nprincipal = 'u{round}'\ntopic = '{name}'\noperations = 'read'\n\
+                     [[quota]]\nuser = '{name}-{round}'\nmutations = 1\n"
+                )
+            };
+            let file = String::from_iter(names(name, topics).iter().map(tables));
+            let scope = format!("--scope topics={name} --scope acls={name} --scope quotas={name}");
+            cli.run_with_input(&format!("apply -f - --yes --prune {scope}"), file.as_bytes()).expect_status(0);
+            cli.run_with_input(&format!("apply -f - --check {scope}"), file.as_bytes()).expect_status(0);
+            assert_eq!(cli.ok(&format!("export {scope}")).matches("[[").count(), 3 * topics);
+        });
+    }
+}
+
+#[test]
+fn the_creations_that_a_quota_postpones_are_sent_again() {
+    let folder = Folder::new("many-topics-creations");
+    let (broker, http) = start_with_metrics(&folder, &["--set", "controller.quota.window.num=2"]);
+    let cli = Cli::new(broker.address);
+    cli.ok("quota set --default-client-id --mutations 8");
+    let file = String::from_iter(names("t", 3).iter().map(|it| format!("[[topic]]\nname = '{it}'\npartitions = 10\n")));
+    let apply = || _ = cli.run_with_input("apply -f - --yes", file.as_bytes()).expect_status(0);
+    let requests = counted(http, "corelog_requests_total", apply);
+    assert!(requests["corelog_requests_total{api=\"CreateTopics\"}"] > 2.0, "the quota has postponed nothing");
+    assert_eq!(cli.json("topic list").as_array().map(Vec::len), Some(3));
+}
+
+#[test]
 fn the_deletions_that_a_quota_postpones_are_sent_again() {
     let folder = Folder::new("many-topics-quota");
     let (broker, http) = start_with_metrics(&folder, &["--set", "controller.quota.window.num=2"]);

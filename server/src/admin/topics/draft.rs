@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use credentials::shell;
 
-use super::{ConfigChange, TopicChange, TopicSpec, replication_factor};
+use super::{ConfigChange, TopicChange, TopicSpec, is_throttle, replication_factor};
 use crate::admin::client::Target;
 use crate::admin::configs::{ConfigSource, Configs};
 use crate::admin::metadata::TopicInfo;
@@ -17,8 +17,26 @@ pub(super) struct Draft<'a> {
     pub change: TopicChange,
 }
 
+/// Fails if no change brings `topic` to the counts of `spec`.
+pub(super) fn check_counts(topic: &TopicInfo, spec: &TopicSpec) -> AdminResult<()> {
+    let partitions = topic.partitions.len() as i32;
+    if spec.partitions.is_some_and(|wanted| wanted < partitions) {
+        return Err(AdminError::invalid(format!(
+            "The topic has {partitions} partitions, and partitions cannot be removed. Create a new topic instead"
+        )));
+    }
+    let replicas = replication_factor(topic) as i16;
+    if let Some(wanted) = spec.replicas.filter(|wanted| *wanted != replicas) {
+        let operand = shell::last_operand(&topic.name);
+        let remedy = format!("Run `corelog topic alter --replicas {wanted} {operand}`, which moves data");
+        return Err(AdminError::new(ErrorKind::Conflict, format!("The replication factor is {replicas}. {remedy}")));
+    }
+    Ok(())
+}
+
 impl<'a> Draft<'a> {
-    /// With `prune`, the change removes the configs that `spec` does not list.
+    /// With `prune`, the change removes the configs that `spec` does not list. It keeps the counts that
+    /// [`check_counts`] refuses.
     pub(super) fn new(
         topic: &'a TopicInfo,
         configs: &'a Configs,
@@ -26,23 +44,10 @@ impl<'a> Draft<'a> {
         prune: bool,
     ) -> AdminResult<Draft<'a>> {
         let (name, old_partitions) = (&topic.name, topic.partitions.len() as i32);
-        let (partitions, replicas) = (spec.partitions.unwrap_or(old_partitions), replication_factor(topic) as i16);
-        if partitions < old_partitions {
-            return Err(AdminError::invalid(format!(
-                "The topic has {old_partitions} partitions, and partitions cannot be removed. Create a new topic instead"
-            )));
-        }
-        if let Some(wanted) = spec.replicas.filter(|wanted| *wanted != replicas) {
-            let operand = shell::last_operand(name);
-            let remedy = format!("Run `corelog topic alter --replicas {wanted} {operand}`, which moves data");
-            return Err(AdminError::new(
-                ErrorKind::Conflict,
-                format!("The replication factor is {replicas}. {remedy}"),
-            ));
-        }
+        let partitions = spec.partitions.unwrap_or(0).max(old_partitions);
+        let replicas = replication_factor(topic) as i16;
         let mut wanted = spec.configs.clone();
-        // The throttles belong to a reassignment, not to the topic's definition.
-        for name in configs.keys().filter(|name| prune && !name.ends_with(".replication.throttled.replicas")) {
+        for name in configs.keys().filter(|name| prune && !is_throttle(name)) {
             wanted.entry(name.clone()).or_default();
         }
         let mut changes = Vec::new();

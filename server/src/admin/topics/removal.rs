@@ -5,13 +5,10 @@ use std::collections::BTreeMap;
 use wire::protocol::messages::delete_topics::{DeleteTopicState, DeleteTopicsRequest};
 use wire::protocol::{ApiKey, Uuid};
 
-use crate::admin::client::{is_postponed, leaves_outcome_unknown};
+use super::batch::{MAX_TOPICS, require_progress, send_until_admitted};
 use crate::admin::metadata::TopicInfo;
 use crate::admin::routing::omitted;
 use crate::admin::{AdminClient, AdminError, AdminResult, ErrorKind, Target, check_resource};
-
-/// The most topics in one request.
-const MAX_TOPICS: usize = 500;
 
 impl AdminClient {
     /// Deletes distinct topics by their ids, so that a newer topic of the same name is never deleted in its place.
@@ -19,15 +16,8 @@ impl AdminClient {
     pub(crate) fn delete_topics(&self, topics: &[TopicInfo]) -> Vec<AdminResult<()>> {
         let mut outcomes = BTreeMap::<Uuid, AdminResult<()>>::new();
         for topics in topics.chunks(MAX_TOPICS) {
-            let mut pending = Vec::from_iter(topics);
-            while !pending.is_empty() {
-                match self.send_deletion(&pending) {
-                    Ok(results) => outcomes.extend(pending.iter().map(|topic| topic.id).zip(results)),
-                    Err(error) => outcomes.extend(pending.drain(..).map(|topic| (topic.id, Err(error.clone())))),
-                }
-                // A quota can admit the first topics of a request, and postpone the others.
-                pending.retain(|topic| outcomes[&topic.id].as_ref().is_err_and(is_postponed));
-            }
+            let results = send_until_admitted(topics, |pending| self.send_deletion(pending));
+            outcomes.extend(topics.iter().map(|topic| topic.id).zip(results));
             let deleted = topics.iter().filter(|topic| outcomes[&topic.id].is_ok());
             let names = Vec::from_iter(deleted.map(|topic| topic.name.as_str()));
             self.await_visible(|| {
@@ -53,18 +43,10 @@ impl AdminClient {
             DeleteTopicsRequest { topics: states.collect(), topic_names: Vec::new(), timeout_ms: self.timeout_ms() };
         self.change(Target::Any, &request, 6..=6, |response| {
             let by_id = BTreeMap::from_iter(response.responses.iter().map(|it| (it.topic_id, it)));
-            let results = Vec::from_iter(topics.iter().map(|topic| {
+            require_progress(Vec::from_iter(topics.iter().map(|topic| {
                 let it = by_id.get(&topic.id).ok_or_else(omitted)?;
                 check_resource(ApiKey::DeleteTopics, &topic.name, it.error_code, it.error_message.as_deref())
-            }));
-            let is_open = |error: &AdminError| is_postponed(error) || leaves_outcome_unknown(error);
-            // The client waits and repeats a request without progress, if that is safe for every topic.
-            if results.iter().all(|result| result.as_ref().is_err_and(is_open)) {
-                let errors = results.into_iter().filter_map(Result::err);
-                return Err(errors.min_by_key(is_postponed).unwrap_or_else(omitted));
-            }
-            let marked = |error| if leaves_outcome_unknown(&error) { error.with_unknown_outcome() } else { error };
-            Ok(results.into_iter().map(|result| result.map_err(marked)).collect())
+            })))
         })
     }
 }

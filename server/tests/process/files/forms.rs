@@ -272,7 +272,8 @@ fn topics_and_schemas() {
     let run = |words: &str, name: &str| {
         outcome(Cli::new(broker.address).with(&[&folder.path(name).to_string_lossy()]).run(words))
     };
-    let text = "[[topic]]\nname = 'orders'\npartitions = 3\nconfig.retention.ms = '7d'";
+    let text = "[[topic]]\nname = 'orders'\npartitions = 3\nconfig.retention.ms = '7d'\n\
+                [[quota]]\nuser = 'Zoë'\nproduce = '1MiB/s'";
     Kind { name: "topics.toml", text, comment: Some("#"), expected: "604800000", ..Kind::default() }.check(
         &folder,
         || {

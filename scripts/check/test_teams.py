@@ -78,7 +78,7 @@ def test_the_guide_works_as_written(corelog, tmp_path):
 
         (tmp_path / "payments-app.properties").write_text(block("sasl.jaas.config"))
         assert "Group:payments" in run(block("whoami"))
-        reasons = ["--user payments-app", "topic.policy.max.partitions", "topic.policy.protected.pattern"]
+        reasons = ["--user User:payments-app", "topic.policy.max.partitions", "topic.policy.protected.pattern"]
         for line, reason in zip(block("payments.big").splitlines(), reasons, strict=True):
             assert reason in run(line, status=1)
 

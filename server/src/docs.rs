@@ -61,7 +61,7 @@ const SETTINGS_INTRO: &str = "\
 /// The sections of `commands.md`, each with its top-level commands.
 const COMMAND_SUBJECTS: [(&str, &[&str]); 7] = [
     ("Topics, groups and schemas", &["topic", "group", "txn", "schema", "apply", "export"]),
-    ("Access", &["acl", "user", "quota", "cert"]),
+    ("Access", &["acl", "user", "quota", "whoami", "cert"]),
     ("Clusters and nodes", &["cluster", "node", "metadata"]),
     ("Diagnosis", &["explain", "top", "client", "bundle", "log"]),
     ("Mirrors and tiered storage", &["mirror", "remote"]),

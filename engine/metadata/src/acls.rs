@@ -353,6 +353,7 @@ pub struct Requester<'a> {
     address: Option<IpAddr>,
 }
 
+#[cfg(test)]
 impl<'a> From<Subject<'a>> for Requester<'a> {
     /// Returns a requester without groups.
     fn from(subject: Subject<'a>) -> Requester<'a> {

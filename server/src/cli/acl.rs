@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser};
 use clap::{Args, Subcommand};
-use engine_metadata::acls::{CLUSTER_NAME, Defect};
+use engine_metadata::acls::{CLUSTER_NAME, Defect, GROUP_PREFIX, GROUPS_CLAIM_CONFIG};
 use serde_json::json;
 
 use super::args::{ConfirmArgs, Family};
 use super::outcome::{Failure, Outcome, SUCCESS};
 use super::output::{DRY_RUN, count, list, note, table};
+use crate::admin::AdminClient;
 use crate::admin::acls::{Acl, ListedAcl, OPERATIONS};
 use crate::admin::values::names;
 
@@ -208,6 +209,7 @@ pub(super) fn run(Family { command, client }: Family<AclCommand>) -> Outcome {
             let listed = Vec::from_iter(acls.iter().cloned().map(ListedAcl::from));
             client.print(&listed, |_| if acls.is_empty() { "No ACL matches.".to_owned() } else { render(&acls) });
             warn_of_defects(&listed);
+            warn_of_unread_groups(&admin, &acls);
             if is_match {
                 note("An ACL that denies overrides those that allow. The users in super.users need no ACL.");
             } else if !selection.prefixed && selection.host.is_none() && applying.is_ok_and(|it| it.len() > acls.len())
@@ -222,6 +224,7 @@ pub(super) fn run(Family { command, client }: Family<AclCommand>) -> Outcome {
             }
             let summary = if dry_run { DRY_RUN.to_owned() } else { format!("Set {}.", count(acls.len(), "ACL")) };
             client.print(&json!({ "acls": acls, "dry_run": dry_run }), |_| format!("{}\n{summary}", render(&acls)));
+            warn_of_unread_groups(&admin, &acls);
         }
         AclCommand::Delete { selection, confirm } => {
             if selection == Selection::default() {
@@ -253,6 +256,15 @@ fn warn_of_defects(listed: &[ListedAcl]) {
         // A group or a user can have any name, however unlikely.
         let verdict = if Defect::find(principal, host).is_some() { "has no effect" } else { "looks mistyped" };
         note(&format!("Warning: the ACL for {principal:?} from {host:?} {verdict}, because {defect}."));
+    }
+}
+
+/// Warns if some of `acls` are for groups, but the broker says that it reads none.
+pub(super) fn warn_of_unread_groups(admin: &AdminClient, acls: &[Acl]) {
+    if acls.iter().any(|acl| acl.principal.starts_with(GROUP_PREFIX))
+        && admin.identity().is_ok_and(|it| !it.reads_groups)
+    {
+        note(&format!("Warning: the ACLs for groups have no effect until the brokers have {GROUPS_CLAIM_CONFIG}."));
     }
 }
 

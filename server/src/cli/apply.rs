@@ -13,6 +13,7 @@ use serde::Serialize;
 use self::files::State;
 use self::plan::{Plan, Pruning};
 use self::scope::{Scope, Selector};
+use super::acl::warn_of_unread_groups;
 use super::args::{ClientArgs, ConfirmArgs};
 use super::outcome::{Failure, Outcome, SUCCESS, health};
 use super::output::{DRY_RUN, note};
@@ -61,6 +62,7 @@ pub(super) fn run(ApplyArgs { files, check, prune, prune_configs, scope, confirm
     let pruning = Pruning { configs: prune_configs || check, scope: Scope(&scope) };
     let mut plan = Plan::new(&admin, &wanted, pruning).map_err(|error| error.and("Nothing was changed"))?;
     plan.warnings.iter().for_each(|warning| note(&format!("Warning: {warning}")));
+    warn_of_unread_groups(&admin, &plan.acls.added);
     if !check {
         plan.validate(&admin, &wanted)?;
     }

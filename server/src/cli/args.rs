@@ -9,7 +9,7 @@ use credentials::files::TextFormat;
 use credentials::target::{ClusterFlags, Target};
 
 use super::outcome::Failure;
-use super::output;
+use super::{denials, output};
 use crate::admin::AdminClient;
 use crate::admin::{ConnectionPool, values};
 
@@ -52,7 +52,9 @@ impl ClientArgs {
 
     /// Like [`ClientArgs::connect`], without any output.
     pub(super) fn connect_to(&self, target: Target) -> AdminClient {
-        AdminClient::new(ConnectionPool::new(target.bootstrap, target.credentials), self.timeout)
+        let admin = AdminClient::new(ConnectionPool::new(target.bootstrap.clone(), target.credentials), self.timeout);
+        denials::remember(target.bootstrap, &admin);
+        admin
     }
 
     /// Prints a command's result: `value` with `--json`, and otherwise the text that `render` returns.

@@ -10,6 +10,7 @@ pub mod cluster;
 pub mod cluster_config;
 mod completion;
 mod context;
+mod denials;
 pub mod elect;
 pub mod explain;
 mod export;
@@ -38,6 +39,7 @@ mod topic;
 mod topic_selection;
 pub mod txn;
 mod user;
+mod whoami;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -68,7 +70,7 @@ Commands:
   Data         topic, group, schema, txn, apply, export
   Diagnosis    explain, top, client, bundle, log
   Cluster      cluster, node, mirror, remote, metadata
-  Security     cert, user, acl, quota
+  Security     cert, user, acl, quota, whoami
   This host    doctor, tune, context, completions, man
 
 Common broker flags:
@@ -163,6 +165,8 @@ pub enum Command {
     User(Family<user::UserCommand>),
     /// Manage client quotas
     Quota(Family<quota::QuotaCommand>),
+    /// Show the principal and the groups that the cluster gives to your credentials
+    Whoami(args::ClientArgs),
     /// Save the addresses and credentials of clusters under names
     Context(Family<context::ContextCommand>),
     /// Show cluster status, rebalance, and manage the controller quorum
@@ -270,6 +274,7 @@ fn dispatch(command: Command) -> Outcome {
         Command::Acl(family) => acl::run(family),
         Command::User(family) => user::run(family),
         Command::Quota(family) => quota::run(family),
+        Command::Whoami(client) => whoami::run(&client),
         Command::Context(family) => context::run(family),
         Command::Cluster(command) => cluster::cluster(command),
         Command::Group(family) => group::run(family),

@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use super::output;
+use super::{denials, output};
 use crate::admin::AdminError;
 use crate::registry::client::RegistryError;
 
@@ -59,7 +59,8 @@ impl Failure {
 
     /// Prints the message on stderr, and returns the exit status.
     pub(super) fn report(&self) -> ExitCode {
-        output::note(&output::escape(&format!("corelog: {}", with_period(&self.message))));
+        let message = denials::with_caller(&self.message).unwrap_or_else(|| self.message.clone());
+        output::note(&output::escape(&format!("corelog: {}", with_period(&message))));
         self.details.iter().for_each(|line| output::note(&output::escape(line)));
         ExitCode::from(self.status)
     }

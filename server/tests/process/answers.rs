@@ -40,6 +40,8 @@ fn acl_list_finds_the_acls_that_apply() {
     cli.fails("acl list --topic pay.* --match", 2, "no pattern");
     cli.fails("acl list --topic pay --match --prefixed", 2, "--prefixed");
     cli.fails("acl list --topic pay.out", 0, "--match");
+    cli.fails("acl set --user Group:pay --topic t --operation read", 0, "groups have no effect");
+    assert_eq!(cli.ok("whoami"), "User:ANONYMOUS\n");
 }
 
 #[test]

@@ -297,7 +297,7 @@ fn users_acls_and_quotas_take_effect() {
     assert_eq!(app.json("topic list"), json!([]));
     COMMANDS[1..].iter().for_each(|words| app.fails(words, 1, "Permission denied: this needs "));
     admin.ok("acl set --user app --topic t --operation describe");
-    app.fails("topic consume t", 1, "corelog acl set --user NAME --operation read --topic t");
+    app.fails("topic consume t", 1, "corelog acl set --user User:app --operation read --topic t");
     app.fails("topic delete t --yes", 1, "needs Delete on the topic t");
     assert!(app.run_with_input("topic produce t", b"w").expect_status(1).stderr.contains("needs Write on the topic t"));
     admin.fails("acl set --user app --group g --operation write", 2, "has no operation write");

@@ -89,6 +89,7 @@ async fn report(broker: &Broker, context: &RequestContext, request: NodeStatsReq
     let (cores, dir_bytes) = (shared.core_stats(), shared.topics.with(io, |table| table.dir_bytes()).await);
     let slow = slow_nodes(&cores, &broker.image(), broker.settings());
     let slow = slow.iter().filter_map(|it| Some(SlowBrokerReport { node_id: it.id, cause: it.cause?.name().into() }));
+    let claims = Vec::from_iter(broker.config.security.groups_claims().map(|(_, claim)| claim));
     let mut report = NodeStats {
         node_id: node.node_id,
         version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -123,7 +124,7 @@ async fn report(broker: &Broker, context: &RequestContext, request: NodeStatsReq
             certificate_expiries_ms: (broker.config.security.all_tls())
                 .filter_map(|tls| Some((tls.listener().to_owned(), tls.expiry_s()?.saturating_mul(1000))))
                 .collect(),
-            groups_claims: None,
+            groups_claims: (!claims.is_empty()).then(|| claims.into_iter().flatten().map(str::to_owned).collect()),
         },
         ..NodeStats::default()
     };

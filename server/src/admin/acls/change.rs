@@ -7,7 +7,7 @@ use corelog_broker::handlers::diagnostics::{Authorization, DiagnosticsRequest};
 use corelog_broker::stats::summary::ClientIdentity;
 use engine_metadata::acls::{
     AclBinding, AclRule, CLUSTER_NAME, Decision, Operation, PatternType, Permission, Requester, ResourcePattern,
-    ResourceType, Subject,
+    ResourceType, Subject, UserGroups,
 };
 use engine_metadata::{MetadataImage, MetadataRecord};
 use serde::Serialize;
@@ -109,7 +109,7 @@ impl Simulation {
             _ if resource.name == "*" => char::MAX.to_string(),
             _ => resource.name,
         };
-        let anyone = Subject { principal: "", host: "" };
+        let anyone = Requester::new(Subject { principal: "", host: "" }, UserGroups::NONE);
         self.0.acls.authorize(anyone, resource.kind, &name, Operation::Describe) == Decision::NoAcl
     }
 }

@@ -76,6 +76,18 @@ fn a_disk_that_writes_twice_is_a_notice_with_its_remedies() {
 }
 
 #[test]
+fn an_expired_certificate_and_an_unread_groups_claim_are_reported() {
+    let mut facts = cluster(1);
+    node(&mut facts, 1).security.groups_claims = Some(vec!["groups".to_owned()]);
+    node(&mut facts, 2).security.groups_claims = Some(Vec::new());
+    let expiry_ms = facts.now_ms - 1;
+    node(&mut facts, 2).security.certificate_expiries_ms.insert("SSL".to_owned(), expiry_ms);
+    let explanation = diagnosis::diagnose(&facts, &Subject::Cluster);
+    assert_eq!(causes(&explanation), [Cause::CertificateExpired, Cause::GroupsClaimDiffers]);
+    assert!(explanation.findings[1].summary.starts_with("Node 2 does not read groups"));
+}
+
+#[test]
 fn one_fault_gives_one_finding_however_many_partitions_it_affects() {
     let mut facts = cluster(20_000);
     facts.partitions.values_mut().for_each(|it| it.leader = Some(1));

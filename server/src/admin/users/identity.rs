@@ -9,7 +9,6 @@ use crate::admin::error::AdminResult;
 impl AdminClient {
     /// Returns the principal and the groups to which the ACLs apply. It needs no ACL. Kafka, and Corelog up to 0.3.0,
     /// fail with the kind `Unsupported` or `Invalid`.
-    #[expect(dead_code, reason = "no command asks yet")]
     pub(crate) fn identity(&self) -> AdminResult<ClientIdentity> {
         self.read_json(Target::Any, ApiKey::CorelogSummary, &SummaryRequest::Identity)
     }

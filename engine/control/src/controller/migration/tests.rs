@@ -1,4 +1,6 @@
-use engine_metadata::acls::{AclRule, Decision, Operation, Permission, ResourcePattern, Subject};
+use engine_metadata::acls::{
+    AclRule, Decision, Operation, Permission, Requester, ResourcePattern, Subject, UserGroups,
+};
 use engine_metadata::brokers::{Broker, NodeInfo, Voter};
 use wire::protocol::Uuid;
 
@@ -41,7 +43,7 @@ fn grant(topic: &str) -> AclBinding {
 
 fn decision(image: &MetadataImage, topic: &str) -> Decision {
     let ada = Subject { principal: "User:ada", host: "10.0.0.1" };
-    image.acls.authorize(ada, ResourceType::Topic, topic, Operation::DescribeConfigs)
+    image.acls.authorize(Requester::new(ada, UserGroups::NONE), ResourceType::Topic, topic, Operation::DescribeConfigs)
 }
 
 #[test]

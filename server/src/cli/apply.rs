@@ -25,10 +25,10 @@ pub struct ApplyArgs {
     #[arg(long = "file", short, value_name = "FILE", required = true, num_args = 1..)]
     files: Vec<PathBuf>,
     /// Change nothing, and exit with status 3 if the cluster differs from the files. A config that was set by hand
-    /// counts, and so does everything in --scope that the files lack
+    /// counts, and so does everything in --scope that the files omit
     #[arg(long)]
     check: bool,
-    /// Remove the ACLs and quotas in --scope that the files lack
+    /// Remove the ACLs and quotas in --scope that the files omit
     #[arg(long, requires = "scope")]
     prune: bool,
     /// Also remove the configs of the listed topics, and the limits of the listed quotas, that the files do not set

@@ -154,7 +154,7 @@ fn a_mistake_in_a_file_is_named_with_its_line() {
         ("\"read\"", "\"raed\"", "no operation \"raed\""),
         ("\"read\"", "\"cluster-action\"", "a topic has no operation cluster-action"),
         ("operations = \"all\"", "operations = []", "line 14: the list operations is empty"),
-        ("operations = \"all\"", "", "lacks the key operations"),
+        ("operations = \"all\"", "", "missing the key operations"),
         ("prefixed = true", "group = 'g'", "both topic and group"),
         ("topic = \"pay.\"", "", "has no resource"),
         ("deny = true", "denied = true", "line 18: unknown field `denied`"),

@@ -18,7 +18,7 @@ pub(crate) struct TopicInventory {
     pub managed: BTreeSet<String>,
     /// The topics whose partitions and configs a mirror sets.
     pub mirrored: BTreeSet<String>,
-    /// The reasons why `managed` may lack topics, or have mirrored ones.
+    /// The reasons why `managed` may miss topics, or have mirrored ones.
     pub warnings: Vec<String>,
 }
 

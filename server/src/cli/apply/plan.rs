@@ -18,7 +18,7 @@ use crate::cli::topic::render_change;
 
 const NOTHING_CHANGED: &str = "Nothing was changed";
 
-/// Says which of the things that the files lack are removed.
+/// Says which of the things that the files omit are removed.
 #[derive(Clone, Copy)]
 pub(super) struct Pruning<'a> {
     /// The configs of the listed topics, and the limits of the listed quotas.
@@ -36,7 +36,7 @@ pub(super) struct Plan {
     quotas: Vec<QuotaChange>,
     /// The differences of topics that no change can remove.
     conflicts: Vec<String>,
-    /// The topics in the scope that the files lack. They are never deleted.
+    /// The topics in the scope that the files omit. They are never deleted.
     pub unlisted_topics: Vec<String>,
     /// The reasons why `unlisted_topics` may be wrong.
     pub warnings: Vec<String>,

@@ -99,7 +99,7 @@ pub(super) struct AclTable {
 
 /// Returns the value of `key`, which is one string or several.
 fn strings(key: &str, value: Option<Value>) -> Result<Vec<String>, String> {
-    let items = match value.ok_or_else(|| format!("the ACL lacks the key {key}"))? {
+    let items = match value.ok_or_else(|| format!("the ACL is missing the key {key}"))? {
         Value::Array(items) if items.is_empty() => return Err(format!("the list {key} is empty")),
         Value::Array(items) => items,
         one => vec![one],

@@ -32,7 +32,7 @@ pub(super) struct Pruning<'a> {
 pub(super) struct Plan {
     #[serde(rename = "changes")]
     pub topics: Vec<TopicChange>,
-    acls: AclChange,
+    pub acls: AclChange,
     quotas: Vec<QuotaChange>,
     /// The differences of topics that no change can remove.
     conflicts: Vec<String>,

@@ -163,6 +163,7 @@ impl Serve {
             ("remote-ca", &mut self.remote_ca),
             ("mirror-dir", &mut self.mirror_dir),
             ("ready-file", &mut self.ready_file),
+            ("console-oidc-secret-file", &mut self.console_oidc_secret_file),
         ] {
             fill(path, take(name).map(PathBuf::from));
         }
@@ -205,6 +206,9 @@ impl Serve {
         fill(&mut self.schema_registry, take("schema-registry"));
         fill(&mut self.console, take("console"));
         fill_list(&mut self.console_host, take("console-host"));
+        fill(&mut self.console_url, take("console-url"));
+        fill(&mut self.console_oidc_client_id, take("console-oidc-client-id"));
+        fill(&mut self.console_oidc_scopes, take("console-oidc-scopes"));
         self.external_registry.fill(&mut take);
         let node_id = take("node-id").map(|text| number("node-id", text)).transpose()?;
         fill(&mut self.node_id, node_id.map(|id: i64| i32::try_from(id).unwrap_or(-1)));

@@ -279,7 +279,7 @@ impl Logins {
         let (Secret::Password { user, .. } | Secret::Token(user)) = secret;
         let shared = &self.node.config.shared;
         let image = shared.image();
-        self.check_connection_limits(peer, &image)?;
+        self.check_connection_limits(peer)?;
         if !self.failures().begin(peer.address.ip(), user, now()) {
             return Err(LoginError::TooManyFailures);
         }
@@ -315,7 +315,8 @@ impl Logins {
 
     /// Treats a login as a new connection to a client listener. The brokers cannot do that, since only a successful
     /// login reaches them.
-    fn check_connection_limits(&self, peer: &HttpPeer, image: &MetadataImage) -> Result<(), LoginError> {
+    pub(super) fn check_connection_limits(&self, peer: &HttpPeer) -> Result<(), LoginError> {
+        let image = self.node.config.shared.image();
         let values = image.broker_values(&self.node.config.node.settings);
         let address = peer.address.ip();
         match values.max_connections_from(address) {

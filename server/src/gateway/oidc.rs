@@ -280,9 +280,7 @@ impl OidcClient {
         if !logins.methods(peer).contains(&LoginMethod::Token) {
             return Err(OidcError::Login(LoginError::NotOffered));
         }
-        if logins.is_banned(peer) {
-            return Err(OidcError::Login(LoginError::Banned));
-        }
+        logins.check_connection_limits(peer).map_err(OidcError::Login)?;
         if !lock(&self.failures).begin(peer.address.ip(), name, now()) {
             return Err(OidcError::Login(LoginError::TooManyFailures));
         }

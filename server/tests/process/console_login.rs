@@ -410,7 +410,7 @@ fn a_node_starts_while_the_provider_is_down() {
 #[test]
 fn the_limits_on_logins_protect_the_provider() {
     let provider = Provider::start();
-    let flags = format!("{FLAGS} --set max.connections.per.ip.overrides=127.0.0.9:0");
+    let flags = format!("{FLAGS} --set max.connections.per.ip.overrides=127.0.0.9:0,127.0.0.1:1");
     let console = Console::start("oidc-limits", &provider, &flags);
     assert_fails(console.http.with_source([127, 0, 0, 9]).post("session/oidc", json!({})), 403, "is 0");
     assert_eq!(provider.state().requests, 0);
@@ -421,6 +421,9 @@ fn the_limits_on_logins_protect_the_provider() {
         assert_eq!(provider.state().requests, requests + usize::from(!is_limited));
         is_limited.then_some(())
     });
+
+    let _connection = TcpStream::connect(console.broker.address).expect("the broker is listening");
+    await_some("the limit on connections", || console.begin().body.contains("max.connections.per.ip").then_some(()));
 }
 
 #[test]
@@ -462,6 +465,28 @@ fn check_config(folder: &Folder, flags: &str, variables: &[(&str, &str)]) -> Res
     let log = String::from_utf8(output.stderr).expect("valid UTF-8");
     assert!(!log.contains(HIDDEN), "{log}");
     if output.status.success() { Ok(log) } else { Err(log) }
+}
+
+#[test]
+fn the_settings_can_be_in_the_file_or_the_environment() {
+    let provider = Provider::start();
+    let folder = Folder::new("oidc-sources");
+    write_files(&folder, &provider.issuer);
+    let settings = fs::read_to_string(folder.path("corelog.toml")).expect("the file exists");
+    let own = "console-url = 'https://file.example.org'\nconsole-oidc-client-id = 'console'\n\
+               console-oidc-secret-file = 'secret'\nconsole-oidc-scopes = ['openid', 'groups']";
+    write_file(&folder, "corelog.toml", &format!("{settings}{own}"));
+    let variable = [("CORELOG_CONSOLE_URL", "https://variable.example.org")];
+    for (flags, variables, host) in [
+        ("", &[][..], "file.example.org"),
+        ("", &variable[..], "variable.example.org"),
+        ("--console-url https://flag.example.org", &variable[..], "flag.example.org"),
+    ] {
+        let log = check_config(&folder, flags, variables).expect("the settings are valid");
+        assert!(log.contains(host), "{log}");
+    }
+    let missing = check_config(&folder, "", &[("CORELOG_CONSOLE_OIDC_SECRET_FILE", "missing")]);
+    assert!(missing.is_err_and(|log| log.contains("file missing cannot be read")));
 }
 
 #[test]

@@ -7,7 +7,6 @@ import contextlib
 import json
 import os
 import subprocess
-import time
 
 import confluent_kafka
 import pytest
@@ -15,7 +14,8 @@ import wire
 from brokers import Broker, free_port, wait_until
 from interop import lab
 from kafka_server import JAVA_OPTIONS, kafka_command
-from security.lab import Issuer
+from local_cluster import AUTHORIZER, SMALL_NODE, LocalCluster
+from oidc_provider import OidcProvider
 
 PACKAGE = "org.apache.kafka.common.security.oauthbearer"
 
@@ -77,59 +77,31 @@ def test_allow_unverified_audience_allows_the_start(start):
     broker.wait_until("a SASL handshake", accepts_the_mechanism, 120, ignoring=(OSError, EOFError))
 
 
-def read_with_java(tools, folder, token):
+def read_with_java(tools, folder, properties):
     """Returns the first record of the topic `orders`, or the errors."""
-    (folder / "token").write_text(token)
-    settings = [
-        "security.protocol=SASL_PLAINTEXT",
-        "sasl.mechanism=OAUTHBEARER",
-        f"sasl.jaas.config={PACKAGE}.OAuthBearerLoginModule required;",
-        f"sasl.login.callback.handler.class={PACKAGE}.OAuthBearerLoginCallbackHandler",
-        f"sasl.oauthbearer.token.endpoint.url=file://{folder}/token",
-    ]
-    (folder / "client.properties").write_text(lab.lines(settings))
+    (folder / "client.properties").write_text(properties)
     words = f"--bootstrap-server {tools.address} --command-config {folder}/client.properties --topic orders"
     words += " --group java --from-beginning --max-messages 1 --timeout-ms 60000"
     result = tools.attempt("consumer.ConsoleConsumer", *words.split())
     return result.stdout.strip() or result.stderr
 
 
-def read_with_librdkafka(address, token):
-    """Returns the first record of the topic `orders`, or the name of the first error."""
-    settings = {
-        "bootstrap.servers": address,
-        "security.protocol": "SASL_PLAINTEXT",
-        "sasl.mechanism": "OAUTHBEARER",
-        "oauth_cb": lambda _: (token, time.time() + 300),
-        "group.id": "librdkafka",
-        "auto.offset.reset": "earliest",
-    }
-    with contextlib.closing(confluent_kafka.Consumer(settings)) as consumer:
-        consumer.subscribe(["orders"])
-        message = wait_until("a record or an error", lambda: consumer.consume(1, 1))[0]
-        return message.error().name() if message.error() else message.value().decode()
+def poll(consumer):
+    """Returns the next record, or the name of the next error."""
+    message = wait_until("a record or an error", lambda: consumer.consume(1, 1))[0]
+    return message.error().name() if message.error() else message.value().decode()
 
 
-def test_only_the_members_of_a_group_read_its_topic(start, request, tmp_path, cleanup, monkeypatch):
+def test_only_the_members_of_a_group_read_its_topic(request, tmp_path, cleanup, monkeypatch):
     if not (corelog := lab.chosen_broker(request)):
         pytest.skip("Kafka needs a plugin for groups")
-    issuer = Issuer(tmp_path / "jwks.json")
-    port = free_port()
-    broker = start(
-        port,
-        "sasl.oauthbearer.expected.audience=corelog",
-        "sasl.oauthbearer.groups.claim.name=$.realm_access.roles",
-        "authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer",
-        "super.users=User:admin",
-        "group.initial.rebalance.delay.ms=0",
-    )
-    broker.wait_until_started()
-    address = f"127.0.0.1:{port}"
-    token_of = lambda user, *groups: issuer.token(sub=user, iss="provider", realm_access={"roles": groups})
-    (tmp_path / "admin.token").write_text(token_of("admin"))
-    login = ["security.protocol=SASL_PLAINTEXT", "sasl.mechanism=OAUTHBEARER"]
-    login.append(f"sasl.oauthbearer.token.endpoint.url=file://{tmp_path}/admin.token")
-    (tmp_path / "admin.properties").write_text(lab.lines(login))
+    accounts = {"admin": [], "ada": ["staff", "sales"], "eve": ["staff"], "bob": ["sales", "interns"]}
+    provider = cleanup.enter_context(OidcProvider(tmp_path, accounts))
+    flags = f"{SMALL_NODE} {AUTHORIZER} {provider.broker_flags()} --set super.users=User:admin"
+    flags += " --set sasl.oauthbearer.groups.claim.name=groups --set group.initial.rebalance.delay.ms=0"
+    cluster = cleanup.enter_context(LocalCluster(corelog, tmp_path, flags, protocol="SASL_PLAINTEXT"))
+    address = cluster.bootstrap()
+    (tmp_path / "admin.properties").write_text(provider.properties("admin"))
     for words in [
         "topic create orders -p 1",
         "topic produce orders",
@@ -139,14 +111,23 @@ def test_only_the_members_of_a_group_read_its_topic(start, request, tmp_path, cl
     ]:
         command = [corelog, *words.split(), "-b", address, "--command-config", tmp_path / "admin.properties"]
         subprocess.run(command, input=b"first\n", check=True, timeout=60)
-    monkeypatch.setenv("JAVA_TOOL_OPTIONS", f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls=file://{tmp_path}/token")
+    monkeypatch.setenv("JAVA_TOOL_OPTIONS", f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={provider.token_url}")
     tools = cleanup.enter_context(contextlib.closing(lab.Tools(tmp_path, address)))
 
-    member = token_of("ada", "staff", "sales")
-    outsiders = [token_of("ada", "staff"), token_of("bob", "sales", "interns")]
-    for token in outsiders:
-        assert "TopicAuthorizationException" in read_with_java(tools, tmp_path, token)
-        assert read_with_librdkafka(address, token) == "TOPIC_AUTHORIZATION_FAILED"
-    assert read_with_java(tools, tmp_path, member) == "first"
-    assert read_with_librdkafka(address, member) == "first"
-    assert not any(part in broker.printed() for token in [member, *outsiders] for part in token.split("."))
+    def subscribe(account):
+        settings = cluster.client | provider.librdkafka(account) | {"group.id": account, "auto.offset.reset": "earliest"}
+        consumer = cleanup.enter_context(contextlib.closing(confluent_kafka.Consumer(settings)))
+        consumer.subscribe(["orders"])
+        return consumer
+
+    for outsider in ["eve", "bob"]:
+        assert "TopicAuthorizationException" in read_with_java(tools, tmp_path, provider.properties(outsider))
+        assert poll(subscribe(outsider)) == "TOPIC_AUTHORIZATION_FAILED"
+    assert read_with_java(tools, tmp_path, provider.properties("ada")) == "first"
+
+    provider.change(token_lifetime_s=10)
+    member = subscribe("ada")
+    assert poll(member) == "first"
+    provider.change(accounts=accounts | {"ada": ["staff"]})
+    assert poll(member) == "TOPIC_AUTHORIZATION_FAILED", "a removed member loses access with its next token"
+    assert not any(token in cluster.nodes[0].printed() for token in provider.issued())

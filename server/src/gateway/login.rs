@@ -174,6 +174,8 @@ pub(crate) enum LoginError {
     /// No listener that the caller can use accepts this kind of secret.
     NotOffered,
     Rejected,
+    /// The token is valid, so its holder may know this reason.
+    Refused(&'static str),
     /// A listener has no keys with which it could check the token.
     NoSigningKeys,
     TooManyFailures,
@@ -303,6 +305,9 @@ impl Logins {
             if failure.is_temporary {
                 self.failures().cancel(peer.address.ip(), user);
                 return LoginError::NoSigningKeys;
+            }
+            if matches!(secret, Secret::Token(_)) && failure.user.is_some() {
+                return LoginError::Refused(failure.reason);
             }
             LoginError::Rejected
         })?;

@@ -258,7 +258,7 @@ impl OidcClient {
         logins.log_in(peer, &Secret::Token(token)).map_err(|error| match error {
             LoginError::Rejected => OidcError::Refused(
                 "The provider has issued a token, but the cluster does not accept it. The node's audit log has the \
-                 reason, such as a wrong audience or too many groups."
+                 reason, such as a wrong audience."
                     .to_owned(),
             ),
             error => OidcError::Login(error),

@@ -93,6 +93,7 @@ pub(super) fn login_problem(error: LoginError) -> Problem {
         LoginError::NeedsTls => failed(&format!("Passwords and tokens need TLS. {TLS_REMEDY}.")),
         LoginError::NotOffered => failed("No listener accepts this kind of login from this client."),
         LoginError::Rejected => failed("The user name and password, or the token, are not valid."),
+        LoginError::Refused(reason) => failed(&format!("Authentication failed: {reason}.")),
         LoginError::NoSigningKeys => {
             unavailable("The node has no OAuth signing keys (JWKS) yet, so it cannot check the token. Try again.")
         }

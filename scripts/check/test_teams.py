@@ -68,7 +68,7 @@ def test_the_guide_works_as_written(corelog, tmp_path):
             stack.callback(brokers[-1].start().kill)
         for broker in brokers:
             broker.wait_until_started()
-        run("corelog cluster health --wait")
+        run("corelog cluster health --wait 1m")
 
         run(block("cluster config set"))
         (tmp_path / "teams").mkdir()

@@ -92,6 +92,7 @@ def poll(consumer):
     return message.error().name() if message.error() else message.value().decode()
 
 
+@pytest.mark.ci
 def test_only_the_members_of_a_group_read_its_topic(request, tmp_path, cleanup, monkeypatch):
     if not (corelog := lab.chosen_broker(request)):
         pytest.skip("Kafka needs a plugin for groups")

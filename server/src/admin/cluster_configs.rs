@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use engine_metadata::configs::broker_configs;
+use engine_metadata::configs::{broker_configs, topic_policy};
+use engine_runtime::version::Version;
 use serde::Serialize;
 
-use super::client::AdminClient;
+use super::client::{AdminClient, Target};
 use super::configs::{ConfigChanges, ConfigEntry, ConfigResource, ConfigSource};
 use super::deletions;
 use super::error::{AdminError, AdminResult, ErrorKind, did_you_mean};
@@ -132,6 +133,16 @@ impl AdminClient {
         let (current, mut updates) = (self.cluster_configs(node)?, Vec::new());
         for (name, value) in changes {
             let values = current.values_of(name)?;
+            // Kafka and older releases would store a rule as a custom config without an effect.
+            if value.is_some()
+                && name.starts_with(topic_policy::PREFIX)
+                && self.versions(Target::Any)?.is_none_or(|it| it.max < Version::V4.level())
+            {
+                return Err(AdminError::invalid(format!(
+                    "This broker would ignore {name}, which needs corelog.version 4. Upgrade every node, and then run \
+                     `corelog cluster upgrade`"
+                )));
+            }
             if value.is_some() && values.iter().any(|it| it.entry.is_read_only && !it.is_set_dynamically()) {
                 return Err(AdminError::invalid(format!(
                     "{name} cannot change while a node runs. Set it in each node's configuration file or with --set, \

@@ -321,7 +321,7 @@ impl Connection {
         let frame = self.send(ApiKey::SaslAuthenticate, 2, &request, deadline)?;
         let response: SaslAuthenticateResponse<'_> = frame.decode()?;
         check_error(response.error_code, response.error_message.as_deref())
-            .map_err(|error| error.and("Check the user name and password in --command-config"))?;
+            .map_err(|error| error.and("The credentials are those of --command-config"))?;
         let lifetime = u64::try_from(response.session_lifetime_ms).ok().filter(|ms| *ms > 0);
         self.expires = lifetime.and_then(|ms| sent_at.checked_add(Duration::from_millis(ms / 2)));
         Ok(response.auth_bytes.to_vec())

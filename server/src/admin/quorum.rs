@@ -4,9 +4,11 @@ use std::time::Duration;
 
 use corelog_broker::addresses::host_and_port;
 use corelog_broker::handlers::quorum::METADATA_TOPIC;
+use corelog_broker::stats::summary::{NodeConditions, SummaryRequest};
 use engine_metadata::brokers::address;
 use engine_metadata::features::CORELOG_VERSION;
 use serde::Serialize;
+use wire::protocol::ApiKey;
 use wire::protocol::Uuid;
 use wire::protocol::messages::add_raft_voter::{AddRaftVoterRequest, Listener};
 use wire::protocol::messages::describe_quorum::{
@@ -16,7 +18,8 @@ use wire::protocol::messages::remove_raft_voter::RemoveRaftVoterRequest;
 use wire::protocol::messages::update_features::{FeatureUpdateKey, UpdateFeaturesRequest};
 
 use super::client::{AdminClient, Target};
-use super::error::{AdminError, AdminResult, check_error};
+use super::clock::Backoff;
+use super::error::{AdminError, AdminResult, ErrorKind, check_error};
 use super::metadata::as_text;
 use super::routing::omitted;
 
@@ -96,6 +99,31 @@ impl AdminClient {
         let partitions = vec![RequestPartitionData { partition_index: 0 }];
         let topics = vec![RequestTopicData { topic_name: METADATA_TOPIC.into(), partitions }];
         self.read(Target::Any, &DescribeQuorumRequest { topics }, 1..=2, |response| Quorum::from_response(&response))
+    }
+
+    /// Waits until the broker that answers this client's reads has every change that the controller has committed. A
+    /// broker that is cut off would otherwise describe an old state.
+    ///
+    /// Without Describe on the cluster, nothing is checked. With Apache Kafka, only the controller's presence is.
+    pub(crate) fn await_current_metadata(&self) -> AdminResult<()> {
+        let wait = || {
+            let committed = self.quorum()?.end_offset - 1;
+            let mut backoff = Backoff::new(self.timeout());
+            loop {
+                let view: NodeConditions =
+                    self.read_json(Target::Any, ApiKey::CorelogSummary, &SummaryRequest::Conditions)?;
+                if view.metadata_offset >= committed {
+                    return Ok(());
+                }
+                if !backoff.wait() {
+                    return Err(AdminError::new(ErrorKind::Timeout, "The broker lags behind the controller"));
+                }
+            }
+        };
+        match wait() {
+            Err(error) if matches!(error.kind, ErrorKind::Denied | ErrorKind::Unsupported) => Ok(()),
+            result => result.map_err(|error| error.and("The broker's view of the cluster may be outdated")),
+        }
     }
 
     /// Like [`AdminClient::quorum`], but a node of `doubtful` is responsive only if it reaches the controller during the

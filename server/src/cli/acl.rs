@@ -212,6 +212,9 @@ pub(super) fn run(Family { command, client }: Family<AclCommand>) -> Outcome {
             warn_of_unread_groups(&admin, &acls);
             if is_match {
                 note("An ACL that denies overrides those that allow. The users in super.users need no ACL.");
+                if !selection.users.is_empty() {
+                    note("Only a token tells a user's groups. For their ACLs, add --user Group:NAME, or omit --user.");
+                }
             } else if !selection.prefixed && selection.host.is_none() && applying.is_ok_and(|it| it.len() > acls.len())
             {
                 note("Further ACLs apply through a prefix, * or another operation. Add --match to list them.");

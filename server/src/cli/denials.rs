@@ -31,6 +31,9 @@ pub(super) fn with_caller(message: &str) -> Option<String> {
     if !message.contains(ADVICE) || clients.len() > 1 {
         return None;
     }
-    let principal = clients.values().next()?.identity().ok()?.principal;
-    Some(message.replace(ADVICE, &format!("corelog acl set {} ", shell::flag("--user", &principal))))
+    let identity = clients.values().next()?.identity().ok()?;
+    let advice = format!("corelog acl set {} ", shell::flag("--user", &identity.principal));
+    let denied = if identity.groups.is_empty() { "you" } else { "you or one of your groups" };
+    let message = message.replace(ADVICE, &advice);
+    Some(format!("{message} An ACL that denies {denied} overrides that; see `corelog acl list --deny`."))
 }

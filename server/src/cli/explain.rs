@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use indicatif::ProgressBar;
 
 use super::args::ClientArgs;
+use super::denials::with_caller;
 use super::outcome::{Failure, Outcome, health};
 use super::output::{count, escape};
 use crate::admin::clock::{now, sleep};
@@ -211,7 +212,7 @@ fn render_finding(finding: &Finding, flags: &[(&'static str, String)]) -> String
 }
 
 fn unknown_lines(explanation: &Explanation) -> impl Iterator<Item = String> {
-    explanation.unknown.iter().map(|sentence| format!("Not checked: {sentence}"))
+    explanation.unknown.iter().map(|text| format!("Not checked: {}", with_caller(text).as_ref().unwrap_or(text)))
 }
 
 /// Joins lines. A line break in a name from the cluster must not be able to forge a line with a command.

@@ -58,6 +58,7 @@ pub(super) fn run(ExportArgs { scope, client }: ExportArgs) -> Outcome {
 }
 
 fn gather(admin: &AdminClient, scope: Scope<'_>) -> AdminResult<Export> {
+    admin.await_current_metadata()?;
     let mut export = Export::default();
     let Export { state, warnings } = &mut export;
     if scope.has_topics() {

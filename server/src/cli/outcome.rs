@@ -59,8 +59,9 @@ impl Failure {
 
     /// Prints the message on stderr, and returns the exit status.
     pub(super) fn report(&self) -> ExitCode {
-        let message = denials::with_caller(&self.message).unwrap_or_else(|| self.message.clone());
-        output::note(&output::escape(&format!("corelog: {}", with_period(&message))));
+        let message = with_period(&self.message);
+        let message = denials::with_caller(&message).unwrap_or(message);
+        output::note(&output::escape(&format!("corelog: {message}")));
         self.details.iter().for_each(|line| output::note(&output::escape(line)));
         ExitCode::from(self.status)
     }

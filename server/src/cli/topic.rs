@@ -261,10 +261,11 @@ pub(super) fn render_change(change: &TopicChange) -> String {
         Some(old) => vec![format!("~ {name}"), format!("    partitions: {old} -> {partitions}")],
     };
     lines.extend(change.configs.iter().map(|ConfigChange { name, old, new }| {
+        let origin = if old == new && name != DURABILITY { " from the default" } else { "" };
         let new = new.as_deref().map_or("the default".to_owned(), |new| config_value(name, Some(new)));
         match change.old_partitions {
             None => format!("    {name}: {new}"),
-            Some(_) => format!("    {name}: {} -> {new}", config_value(name, old.as_deref())),
+            Some(_) => format!("    {name}: {}{origin} -> {new}", config_value(name, old.as_deref())),
         }
     }));
     if change.configs.iter().any(|it| it.sets_relaxed() && it.old == it.new) {
@@ -398,6 +399,9 @@ fn delete(client: &ClientArgs, mut names: Vec<String>, confirm: ConfirmArgs) -> 
         )
         .into());
     }
+    if confirm.dry_run {
+        admin.check_unprotected(names.iter().map(String::as_str))?;
+    }
     let records = admin.max_records(&topics);
     let total = records.iter().copied().sum::<Option<u64>>();
     let described =
@@ -431,6 +435,9 @@ fn delete(client: &ClientArgs, mut names: Vec<String>, confirm: ConfirmArgs) -> 
 fn trim(client: &ClientArgs, TrimArgs { topic, to, partitions, confirm }: &TrimArgs) -> Outcome {
     let admin = client.connect()?;
     let trims = admin.plan_trim(topic, partitions, *to)?;
+    if confirm.dry_run {
+        admin.check_unprotected([topic.as_str()].into_iter())?;
+    }
     let deleted = |it: &Trim| it.start_offset - it.old_start_offset;
     // Compaction and transaction markers leave offsets without records.
     let total = format!("up to {}", count(trims.iter().map(deleted).sum::<i64>(), "record"));

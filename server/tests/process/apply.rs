@@ -519,3 +519,15 @@ fn the_export_of_a_large_cluster_makes_an_empty_cluster_equal() {
     let export = exported("export-large", &file);
     assert!(exported("export-large-copy", &export) == export);
 }
+
+#[test]
+fn values_are_compared_by_their_meaning() {
+    let (_folder, _broker, cli) = single_node("apply-meaning");
+    cli.ok("topic create t -c cleanup.policy=compact,delete -c min.cleanable.dirty.ratio=1");
+    let check = |text: &str| cli.run_with_input("apply -f - --check", text.as_bytes());
+    let file =
+        "[[topic]]\nname = 't'\n[topic.config]\ncleanup.policy = 'delete,compact'\nmin.cleanable.dirty.ratio = 1.0\n";
+    check(file).expect_status(0);
+    assert!(check(&format!("{file}segment.bytes = '1GiB'")).expect_status(3).stdout.contains("from the default ->"));
+    assert!(check("[topic]\nname = 't'").expect_status(1).stderr.contains("[[topic]]"));
+}

@@ -264,6 +264,9 @@ fn produce_and_consume_survive_the_loss_of_the_leader() {
     let cli = cluster.cli(1);
     assert!(cli.ok("topic list").contains(topic));
     let ran = cli.run("topic create new").expect_status(1);
+    cli.fails("export --timeout 2s", 1, "may be outdated");
+    let check = cli.run_with_input("apply -f - --check --scope all --timeout 2s", b"topic = []").expect_status(1);
+    assert!(check.stderr.contains("may be outdated"), "{check:?}");
     assert!(ran.stderr.contains("majority") && ran.stderr.contains("may still take effect"), "{ran:?}");
 }
 

@@ -243,7 +243,9 @@ fn a_rule_that_could_have_no_effect_is_refused() {
     }
     cli.ok("topic create aa -c retention.ms=-1");
     cli.fails("topic create b -c min.cleanable.dirty.ratio=0.51", 1, RANGES);
-    cli.fails("topic delete aa --yes", 1, PROTECTED);
+    for words in ["delete aa --yes", "delete aa --dry-run", "trim aa --to latest --dry-run"] {
+        cli.fails(&format!("topic {words}"), 1, PROTECTED);
+    }
     cli.fails(&format!("cluster config set {RANGES}=retention.ms=1GiB.."), 2, "expected a duration");
     cli.fails("cluster config set topic.policy.max.partitions=4 --node 1", 1, "for the whole cluster");
 

@@ -153,8 +153,13 @@ impl<'a> Policy<'a> {
         for rule in &self.rules.configs {
             for node in self.nodes.for_config(rule.def) {
                 rule.check(&topic.value(rule.def.config.name, *node)).map_err(|reason| {
-                    let is_default = !overrides.contains_key(rule.def.config.name);
-                    broken_by(name, &(reason + if is_default { " Set the config on the topic." } else { "" }))
+                    if overrides.contains_key(rule.def.config.name) {
+                        return broken_by(name, &reason);
+                    }
+                    broken_by(
+                        name,
+                        &format!("{reason} That is the default of node {node}. Set the config on the topic."),
+                    )
                 })?;
             }
         }

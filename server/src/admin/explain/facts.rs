@@ -96,6 +96,8 @@ pub(in crate::admin) struct NodeFacts {
     pub has_authorizer: Option<bool>,
     pub listeners_without_signing_keys: Vec<String>,
     pub security: SecurityReport,
+    /// The finalized level of `corelog.version`, as the broker knows it.
+    pub level: Option<i16>,
     pub faults: StorageFaults,
     pub producer_memory: ProducerMemoryReport,
     pub fetch_memory: FetchMemoryReport,

@@ -40,6 +40,7 @@ pub(crate) enum Cause {
     CoreStalled,
     SigningKeysMissing,
     CertificateExpired,
+    GroupsNeedUpgrade,
     OnlyReplicaDown,
     LastInSyncReplicaDown,
     AllReplicasDown,

@@ -182,7 +182,11 @@ impl<'c> Survey<'c> {
             match response {
                 // The HTTP API may not connect to the node, which says nothing about the node's health.
                 Err(error) if error.kind == ErrorKind::Denied => return Err(error),
-                _ => facts.nodes.entry(id).or_default().is_reachable = response.is_ok(),
+                _ => {
+                    let node = facts.nodes.entry(id).or_default();
+                    node.is_reachable = response.is_ok();
+                    node.level = response.ok().flatten().map(|versions| versions.finalized);
+                }
             }
         }
         read_conditions(admin, &mut facts);

@@ -1,9 +1,12 @@
 //! The rules for the certificates, logins and authorizers of nodes.
 
+use corelog_broker::limits::EXPIRY_WARNING_DAYS;
+use engine_runtime::version::Version;
+
+use super::command::Command;
 use super::facts::{Facts, NodeFacts};
 use super::finding::{Cause, Finding};
 use super::words::{join, millis};
-use corelog_broker::limits::EXPIRY_WARNING_DAYS;
 
 const EXPIRY_WARNING_MS: i64 = EXPIRY_WARNING_DAYS * 86_400_000;
 
@@ -13,6 +16,7 @@ pub(super) fn diagnose(facts: &Facts, id: i32, node: &NodeFacts) -> impl Iterato
         missing_authorizer(facts, id, node),
         missing_signing_keys(id, node),
         certificates(facts, id, node),
+        groups_before_upgrade(id, node),
         other_groups_claim(facts, id, node),
     ];
     findings.into_iter().flatten()
@@ -56,6 +60,17 @@ fn certificates(facts: &Facts, id: i32, node: &NodeFacts) -> Option<Finding> {
         .detail("Clients and other nodes cannot connect to a listener whose certificate has expired.")
         .step("renew the certificate, and replace its file; the node loads it without a restart", None);
     Some(finding)
+}
+
+/// Returns the finding that the node refuses token logins until the cluster's upgrade is finalized.
+fn groups_before_upgrade(id: i32, node: &NodeFacts) -> Option<Finding> {
+    let level = node.level?;
+    (level < Version::V4.level() && !node.security.groups_claims.as_ref()?.is_empty()).then(|| {
+        Finding::new(Cause::GroupsNeedUpgrade, format!("Node {id} refuses all OAuth logins."))
+            .detail(format!("It reads groups, which needs corelog.version 4, but the cluster is at level {level}."))
+            .step("upgrade every node, and then finalize the upgrade", Command::Status)
+            .step("until then, remove sasl.oauthbearer.groups.claim.name", None)
+    })
 }
 
 /// Returns the finding that the node does not read a claim with groups that another broker reads.

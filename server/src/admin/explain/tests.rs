@@ -85,6 +85,8 @@ fn an_expired_certificate_and_an_unread_groups_claim_are_reported() {
     let explanation = diagnosis::diagnose(&facts, &Subject::Cluster);
     assert_eq!(causes(&explanation), [Cause::CertificateExpired, Cause::GroupsClaimDiffers]);
     assert!(explanation.findings[1].summary.starts_with("Node 2 does not read groups"));
+    node(&mut facts, 1).level = Some(3);
+    assert_eq!(causes(&diagnosis::diagnose(&facts, &Subject::Node(1))), [Cause::GroupsNeedUpgrade]);
 }
 
 #[test]

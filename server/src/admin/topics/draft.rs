@@ -4,6 +4,9 @@ use std::collections::BTreeSet;
 
 use credentials::shell;
 
+use engine_metadata::configs::topic_configs;
+use engine_metadata::configs::topic_policy::Value;
+
 use super::{ConfigChange, TopicChange, TopicSpec, is_throttle, replication_factor};
 use crate::admin::client::Target;
 use crate::admin::configs::{ConfigSource, Configs};
@@ -59,7 +62,12 @@ impl<'a> Draft<'a> {
             if entry.is_none() && (new.is_none() || !suggestion().is_empty()) {
                 return Err(AdminError::invalid(format!("Unknown topic config {name}.{}", suggestion())));
             }
-            if entry.filter(|it| it.source == ConfigSource::Topic).and_then(|it| it.value.as_ref()) != new.as_ref() {
+            let own = entry.filter(|it| it.source == ConfigSource::Topic).and_then(|it| it.value.as_ref());
+            let is_same = match (topic_configs::find(&name), own, &new) {
+                (Some(def), Some(own), Some(new)) => Value::of(def, own) == Value::of(def, new),
+                _ => own == new.as_ref(),
+            };
+            if !is_same {
                 changes.push(ConfigChange { old: entry.and_then(|it| it.value.clone()), name, new });
             }
         }

@@ -2,15 +2,30 @@
 
 use std::collections::BTreeMap;
 
+use engine_coordinator::pattern::Pattern;
+use engine_metadata::configs::topic_policy::PROTECTED_PATTERN;
 use wire::protocol::messages::delete_topics::{DeleteTopicState, DeleteTopicsRequest};
 use wire::protocol::{ApiKey, Uuid};
 
 use super::batch::{MAX_TOPICS, require_progress, send_until_admitted};
+use crate::admin::configs::ConfigResource;
 use crate::admin::metadata::TopicInfo;
 use crate::admin::routing::omitted;
 use crate::admin::{AdminClient, AdminError, AdminResult, ErrorKind, Target, check_resource};
 
 impl AdminClient {
+    /// Fails if a rule protects one of `topics`. A deletion has no dry run at the broker, so this predicts its refusal.
+    /// It passes if the client may not read the rule.
+    pub(crate) fn check_unprotected<'t>(&self, mut topics: impl Iterator<Item = &'t str>) -> AdminResult<()> {
+        let configs = self.configs(ConfigResource::Cluster).unwrap_or_default();
+        let text = configs.get(PROTECTED_PATTERN).and_then(|it| it.value.as_deref());
+        let Some(mut pattern) = text.and_then(|text| Pattern::compile(text.trim()).ok()) else { return Ok(()) };
+        match topics.find(|name| pattern.is_match(name) == Ok(true)) {
+            Some(name) => Err(AdminError::invalid(format!("The rule {PROTECTED_PATTERN} protects the topic {name}"))),
+            None => Ok(()),
+        }
+    }
+
     /// Deletes distinct topics by their ids, so that a newer topic of the same name is never deleted in its place.
     /// Returns the outcome of each, in order.
     pub(crate) fn delete_topics(&self, topics: &[TopicInfo]) -> Vec<AdminResult<()>> {

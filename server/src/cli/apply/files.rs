@@ -83,7 +83,10 @@ struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     fn add(&mut self, path: &'a Path, text: &str) -> Result<(), String> {
-        let file: File = toml::from_str(text).map_err(|error| describe_toml_error(text, &error))?;
+        let file: File = toml::from_str(text).map_err(|error| {
+            let is_single = error.message() == "invalid type: map, expected a sequence";
+            describe_toml_error(text, &error) + if is_single { "; write two brackets, as in [[topic]]" } else { "" }
+        })?;
         // A script that has failed leaves an empty file, which must neither count as applied nor prune anything.
         if file.topic.is_none() && file.acl.is_none() && file.quota.is_none() {
             return Err(

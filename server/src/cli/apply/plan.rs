@@ -49,6 +49,7 @@ pub(super) struct Plan {
 impl Plan {
     /// Only reads, and only the kinds of things that the files or the scope have.
     pub(super) fn new(admin: &AdminClient, wanted: &State, pruning: Pruning<'_>) -> AdminResult<Plan> {
+        admin.await_current_metadata()?;
         let TopicComparison { changes, conflicts } = admin.compare_topics(&wanted.topics, pruning.configs)?;
         let conflicts = conflicts.into_iter().map(String::from).collect();
         let mut plan = Plan { topics: changes, conflicts, ..Plan::default() };

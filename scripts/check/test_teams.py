@@ -84,7 +84,7 @@ def test_the_guide_works_as_written(corelog, tmp_path):
 
         (tmp_path / "search.properties").write_text(block("sasl.jaas.config").replace("payments-app", "search-app"))
         search = f"-b 127.0.0.1:{ports[1][9094]} --command-config search.properties"
-        assert run(f"corelog topic consume payments.events --group search.index {search}").startswith("paid\n")
+        assert run(f"corelog topic consume payments.events --group search.index -n 1 {search}").startswith("paid\n")
         run(f"corelog topic consume payments.ledger {search}", status=1)
 
         check, prune = block("--check").splitlines()

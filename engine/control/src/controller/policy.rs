@@ -70,6 +70,8 @@ impl<'a> TopicView<'a> {
                 let inherited = self.image.inherited_min_isr(self.name);
                 inherited.map_or(default_min_isr(self.replicas), |(value, _)| value).to_string()
             }
+            // Without any cleanup policy, records stay for ever.
+            ("retention.ms" | "retention.bytes", _) if self.value("cleanup.policy", node).is_empty() => "-1".to_owned(),
             ("local.retention.bytes", value) if value.parse() == Ok(-2) => self.value("retention.bytes", node),
             ("local.retention.ms", value) if value.parse() == Ok(-2) => self.value("retention.ms", node),
             ("segment.bytes", value) => match self.value("internal.segment.bytes", node) {
@@ -238,6 +240,9 @@ impl<'a> Policy<'a> {
             if let Some(id) = *broker {
                 nodes = Nodes { brokers: vec![id], controllers: vec![id] };
             }
+        }
+        if changed.contains("cleanup.policy") {
+            changed.extend(["retention.ms", "retention.bytes"]);
         }
         // The local retention follows the total one.
         let is_changed = |name: &str| changed.contains(name.strip_prefix("local.").unwrap_or(name));

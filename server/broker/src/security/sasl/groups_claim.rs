@@ -2,6 +2,8 @@
 //!
 //! Invariant: the result has all groups of the user, or is an error. A shortened list could escape a Deny.
 
+use std::sync::Once;
+
 use engine_metadata::acls::{GROUPS_CLAIM_CONFIG, UserGroups};
 use serde_json::{Map, Value};
 
@@ -22,6 +24,8 @@ pub struct GroupsClaim {
     pub name: String,
     /// The keys that lead to the groups, outermost first. There is at least one.
     path: Vec<String>,
+    /// The warning about a token without the claim.
+    warning: Once,
 }
 
 impl GroupsClaim {
@@ -33,7 +37,7 @@ impl GroupsClaim {
                  $.realm_access.roles or $.resource_access['my.app'].roles"
             )
         })?;
-        Ok(GroupsClaim { name: name.to_owned(), path })
+        Ok(GroupsClaim { name: name.to_owned(), path, warning: Once::new() })
     }
 
     /// Returns the groups in `claims`, which are none if the claim is missing.
@@ -51,7 +55,16 @@ impl GroupsClaim {
             let Some(outer) = found else { break };
             found = outer.as_object().ok_or(WRONG_TYPE)?.get(key);
         }
-        let Some(value) = found else { return Ok(UserGroups::default()) };
+        let Some(value) = found else {
+            self.warning.call_once(|| {
+                tracing::warn!(
+                    claim = self.name,
+                    "a token has no such claim, so no ACL for a group applies to its user; if the user has groups, \
+                     correct {GROUPS_CLAIM_CONFIG}, in which a path begins with $."
+                );
+            });
+            return Ok(UserGroups::default());
+        };
         let names = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
         if names.len() > MAX_GROUPS || value.to_string().len() > MAX_JSON_BYTES {
             return Err("the token has too many groups: the limits are 256 groups and 16 KiB as JSON; configure the \

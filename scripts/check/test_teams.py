@@ -90,6 +90,8 @@ def test_the_guide_works_as_written(corelog, tmp_path):
         check, prune = block("--check").splitlines()
         run(check)
         run("corelog acl set --user Group:search --topic payments.ledger --operation read")
+        run("corelog topic alter payments.events -c max.message.bytes=2MiB")
+        run("corelog quota set --user payments-old --produce 1MiB/s")
         run(check, status=3)
         run(prune)
         run(check)

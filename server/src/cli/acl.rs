@@ -264,10 +264,18 @@ fn warn_of_defects(listed: &[ListedAcl]) {
 
 /// Warns if some of `acls` are for groups, but the broker says that it reads none.
 pub(super) fn warn_of_unread_groups(admin: &AdminClient, acls: &[Acl]) {
-    if acls.iter().any(|acl| acl.principal.starts_with(GROUP_PREFIX))
-        && admin.identity().is_ok_and(|it| !it.reads_groups)
-    {
-        note(&format!("Warning: the ACLs for groups have no effect until the brokers have {GROUPS_CLAIM_CONFIG}."));
+    if acls.iter().any(|acl| acl.principal.starts_with(GROUP_PREFIX)) {
+        warn_unless_groups_are_read(admin);
+    }
+}
+
+/// Like [`warn_of_unread_groups`], for a caller that knows of an ACL for a group.
+pub(super) fn warn_unless_groups_are_read(admin: &AdminClient) {
+    if admin.identity().is_ok_and(|it| !it.reads_groups) {
+        note(&format!(
+            "Warning: the ACLs for groups have no effect, not even those that deny, until the brokers have \
+             {GROUPS_CLAIM_CONFIG}."
+        ));
     }
 }
 

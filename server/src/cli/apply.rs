@@ -71,6 +71,9 @@ pub(super) fn run(ApplyArgs { files, check, prune, prune_configs, scope, confirm
     }
     if check {
         let verdict = if plan.has_drift() { "differs from" } else { "matches" };
+        if plan.topics.iter().flat_map(|it| &it.configs).any(|it| it.new.is_none()) {
+            note("Only --prune-configs removes a config that the files omit.");
+        }
         client.print(&Report { plan: &plan, dry_run: true }, |_| format!("The cluster {verdict} the files."));
         return health(!plan.has_drift());
     }

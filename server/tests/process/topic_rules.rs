@@ -333,3 +333,13 @@ fn every_controller_knows_the_rules_and_the_static_defaults_of_all_brokers() {
         cluster.restart(number);
     }
 }
+
+#[test]
+fn an_empty_cleanup_policy_is_an_endless_retention() {
+    let (_folder, _broker, cli) = single_node("rules-no-cleanup");
+    set_rules(&cli, "config.ranges=retention.ms=..30d");
+    cli.ok("topic create t");
+    cli.fails("topic create u -c retention.ms=1d -c cleanup.policy=", 1, RANGES);
+    cli.fails("topic alter t -c cleanup.policy= --yes", 1, RANGES);
+    cli.fails("cluster config set log.cleanup.policy= --yes", 1, RANGES);
+}

@@ -461,7 +461,7 @@ impl Node<'_> {
                 Finding::new(cause, format!("{effect}, because it has reached --max-disk."))
                     .details(largest_topics(dirs, &rejecting))
                     .detail("It has no old segments left that it may delete. Other files in its directories count too.")
-                    .detail("It deletes nothing from a topic that is only compacted or has no retention limit.")
+                    .detail("It deletes nothing from a topic that is protected, only compacted, or without retention.")
                     .detail("A mirror's copy keeps its records if it is stopped or paused, or its source is damaged.")
                     .step("raise --max-disk, or remove other files, topics or records", Command::ListTopics),
             ),

@@ -25,7 +25,8 @@ pub(super) fn check_counts(topic: &TopicInfo, spec: &TopicSpec) -> AdminResult<(
     let partitions = topic.partitions.len() as i32;
     if spec.partitions.is_some_and(|wanted| wanted < partitions) {
         return Err(AdminError::invalid(format!(
-            "The topic has {partitions} partitions, and partitions cannot be removed. Create a new topic instead"
+            "The topic has {partitions} partitions, and partitions cannot be removed. Accept that number, or create \
+             a new topic"
         )));
     }
     let replicas = replication_factor(topic) as i16;

@@ -2,6 +2,7 @@
 
 use engine::node::remote_admin::procedure::{self, Brokers, Preview, Report};
 use engine::node::remote_admin::{RemoteRequest, Resumption};
+use engine_metadata::acls::GROUP_PREFIX;
 use futures_lite::future::block_on;
 use indicatif::{HumanBytes, ProgressBar};
 use serde::Serialize;
@@ -11,6 +12,7 @@ use units::count;
 
 use super::Survey;
 use crate::admin::{AdminClient, Target};
+use crate::cli::acl::warn_unless_groups_are_read;
 use crate::cli::args::{ClientArgs, ConfirmArgs, ask};
 use crate::cli::outcome::{Failure, with_period};
 use crate::cli::output::{escape, progress, table, timestamp};
@@ -52,6 +54,9 @@ pub(super) fn run(
     let preview = block_on(procedure::preview(&mut connection));
     connection.clear_progress();
     let preview = preview?;
+    if preview.acls.iter().any(|acl| acl.contains(&format!(" to {GROUP_PREFIX}"))) {
+        warn_unless_groups_are_read(&connection.admin);
+    }
     if is_dry_run {
         client.print(&preview, render_preview);
         return Ok(preview.problems.is_empty());

@@ -116,7 +116,8 @@ def test_only_the_members_of_a_group_read_its_topic(request, tmp_path, cleanup, 
     tools = cleanup.enter_context(contextlib.closing(lab.Tools(tmp_path, address)))
 
     def subscribe(account):
-        settings = cluster.client | provider.librdkafka(account) | {"group.id": account, "auto.offset.reset": "earliest"}
+        settings = cluster.client | provider.librdkafka(account)
+        settings |= {"group.id": account, "auto.offset.reset": "earliest"}
         consumer = cleanup.enter_context(contextlib.closing(confluent_kafka.Consumer(settings)))
         consumer.subscribe(["orders"])
         return consumer

@@ -102,7 +102,7 @@ pub struct Serve {
     /// localhost and the node's advertised names are always accepted. May be repeated
     #[arg(long, value_name = "NAME", help_heading = "Network")]
     console_host: Vec<String>,
-    /// URL at which browsers open the console, such as https://kafka.example.org/. The OpenID provider sends them back
+    /// URL at which browsers open the console. The OpenID provider sends them back
     /// there after a login, so register it as the client's redirect URI
     #[arg(long, value_name = "URL", help_heading = "Security")]
     console_url: Option<String>,

@@ -76,8 +76,8 @@ pub struct MetadataImage {
     pub removed_controllers: BTreeSet<i32>,
     /// The latest information from each controller and broker, such as its supported features, by node id.
     pub node_infos: Map<i32, NodeInfo>,
-    /// The defaults of topic configs among the static configs of each node that has any, by node id. The controller
-    /// needs them for the topic rules, because its own settings may differ from those of the brokers.
+    /// The defaults of topic configs among the static configs of each node, by node id. The topic rules need them,
+    /// because settings differ between nodes and between starts. Without an entry, a node's defaults are unknown.
     pub static_defaults: Map<i32, BTreeMap<String, String>>,
     /// Dynamic broker configs of the cluster as a whole (the default resource, named "").
     pub cluster_configs: BTreeMap<String, String>,

@@ -9,9 +9,11 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::sync::Arc;
 
+use engine_control::controller::policy;
 use engine_control::quorum::member::Member;
+use engine_metadata::configs::topic_policy::patterns::TopicPatterns;
 use engine_metadata::{MetadataImage, features};
-use engine_runtime::io::{Class, File};
+use engine_runtime::io::{Class, File, YieldBudget};
 use engine_runtime::link::frame::Sender;
 use engine_runtime::memory::{Allowance, CachePool};
 use engine_storage::log::journal::device::NodeDevices;
@@ -20,6 +22,7 @@ use engine_storage::log::recovery::{self, Recovered, RecoveredJournal};
 use engine_storage::log::segment::trash::{self, Trash};
 use engine_storage::shard::context::node_events::NodeEvents;
 use engine_storage::shard::context::rate_limits::NodeRateLimiters;
+use engine_storage::shard::context::topic_patterns::COMPILE_PATTERN;
 use engine_storage::shard::context::transaction_ends::TransactionEnds;
 use engine_storage::shard::disk::hung_disks::DiskReports;
 use engine_storage::shard::replicas::{CatchUps, Dialer};
@@ -121,6 +124,18 @@ impl Core {
         });
     }
 
+    /// Waits for the current metadata, and checks that its topic rules allow the settings of this node.
+    async fn await_admitted_image(&self, member: &Member) -> Result<Arc<MetadataImage>, StartError> {
+        let image = self.await_servable_image(member).await?;
+        let config = self.config();
+        let patterns = TopicPatterns::new(COMPILE_PATTERN);
+        let yield_budget = YieldBudget::new(self.io());
+        policy::check_static_defaults(&image, &config.settings, config.is_broker(), &patterns, &yield_budget)
+            .await
+            .map_err(StartError::Failed)?;
+        Ok(image)
+    }
+
     /// Starts a controller-only node. Any journals and logs from an earlier broker role are left untouched.
     async fn start_controller(&self) -> Result<Started, StartError> {
         let cluster_id = meta_properties::chosen_cluster_id(self.io(), self.config()).await?;
@@ -128,7 +143,7 @@ impl Core {
         let candidates = self.config().metadata_dir_first();
         let data_dir = find_metadata(self.io(), &candidates, None).await?;
         let (member, _) = self.join(data_dir, cluster_id).await?;
-        self.await_servable_image(&member).await?;
+        self.await_admitted_image(&member).await?;
         let image = member.start_publishing();
         Ok(Started { member, data_dir: data_dir.to_owned(), image, has_stopped_cleanly: false })
     }
@@ -186,7 +201,7 @@ impl Core {
             "finished reading journals (write-ahead logs) for startup recovery"
         );
         let scan_failed = "failed to scan the data directories";
-        let image = self.await_servable_image(&member).await?;
+        let image = self.await_admitted_image(&member).await?;
         let image = match config.cluster {
             // A single node registers only when its listeners are open, because it may not know its ports before.
             None => member.start_publishing(),

@@ -12,7 +12,7 @@ use wire::protocol::messages::delete_topics::DeleteTopicsRequest;
 use wire::protocol::messages::metadata::{MetadataRequest, MetadataRequestTopic};
 use wire::protocol::messages::{alter_configs, incremental_alter_configs};
 
-use crate::broker::{Broker, Folder, await_some};
+use crate::broker::{Broker, Folder, await_some, command};
 use crate::cli::Cli;
 use crate::client::{Client, TOPIC};
 use crate::cluster::Cluster;
@@ -331,6 +331,58 @@ fn every_controller_knows_the_rules_and_the_static_defaults_of_all_brokers() {
         cluster.stop(number);
         await_some("the next controller", || cli.run(&shorten).stderr.contains(PROTECTED).then_some(()));
         cluster.restart(number);
+    }
+}
+
+#[test]
+fn a_single_node_does_not_start_with_a_harsher_default_for_a_protected_topic() {
+    let folder = Folder::new("rules-static-default");
+    let start = |settings: &str| {
+        let mut command = command(&folder);
+        command.args(["--listen", "127.0.0.1:0", "--http", "off"]);
+        Broker::spawn(&folder, command.args(settings.split_whitespace().flat_map(|it| ["--set", it])))
+    };
+    let refused = |settings: &str, config: &str| {
+        let exited = start(settings).err().unwrap_or_else(|| panic!("the node has started with '{settings}'"));
+        let is_explained = ["ledger", PROTECTED, config].iter().all(|words| exited.log.contains(words));
+        assert!(exited.failed_cleanly() && is_explained, "{exited:#?}");
+    };
+    let broker = start("log.retention.hours=24").expect("the broker starts");
+    let cli = Cli::new(broker.address);
+    cli.ok("topic create ledger");
+    produce(&cli, "ledger", numbers(0..10));
+    set_rules(&cli, "protected.pattern=ledger");
+    drop(broker);
+
+    refused("log.retention.hours=23", "retention.ms");
+    refused("log.retention.hours=24 log.retention.bytes=1", "retention.bytes");
+    refused("log.retention.hours=24 log.cleanup.policy=compact", "cleanup.policy");
+    refused("log.retention.hours=24 unclean.leader.election.enable=true", "unclean.leader.election.enable");
+    drop(start("log.retention.hours=720").expect("a longer retention is allowed"));
+    refused("", "retention.ms");
+
+    let broker = start("log.retention.hours=720").expect("the broker starts");
+    Cli::new(broker.address).ok("topic alter ledger -c retention.ms=30d --yes");
+    drop(broker);
+    let broker = start("log.retention.ms=1").expect("the topic has its own retention");
+    assert_eq!(Cli::new(broker.address).ok("topic consume ledger"), numbers(0..10));
+}
+
+#[test]
+fn neither_an_old_nor_a_new_node_joins_with_a_harsher_default_for_a_protected_topic() {
+    const MONTH: [&str; 2] = ["--set", "log.retention.hours=720"];
+    let mut cluster = Cluster::new(171, &[0]);
+    (0..2).for_each(|number| cluster.start(number, &MONTH));
+    (0..2).for_each(|number| cluster.await_ready(number));
+    cluster.create_topic(&[0, 1]);
+    set_rules(&cluster.cli(0), &format!("protected.pattern={TOPIC}"));
+    cluster.stop(1);
+    for number in [1, 2] {
+        cluster.start(number, &[]);
+        assert_eq!(cluster.await_exit(number).code(), Some(1));
+        assert!(cluster.log(number).contains("from '2592000000' to '604800000'"), "{}", cluster.log(number));
+        cluster.start(number, &MONTH);
+        cluster.await_ready(number);
     }
 }
 

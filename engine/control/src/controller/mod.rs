@@ -21,7 +21,7 @@ pub mod node_info;
 pub mod operations;
 mod partition_change;
 pub mod placement;
-mod policy;
+pub mod policy;
 pub(crate) mod producer_ids;
 pub mod quotas;
 pub mod relaxed;
@@ -367,6 +367,7 @@ impl Controller {
         };
         slots::assign(&mut context).await;
         relaxed::allow_receipts(&mut context, request);
+        policy::save_single_node_defaults(&mut context, request);
         let after = match self.try_with_records(&context.records) {
             Ok(after) => after,
             Err(error) => {

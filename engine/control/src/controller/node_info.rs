@@ -40,7 +40,7 @@ impl NodeAnnouncement {
         if (voter.is_some() || is_broker) && image.node_infos.get(&id) != Some(&node_info) {
             records.push(MetadataRecord::NodeInfo { id, node_info });
         }
-        let has_other_defaults = image.static_defaults.get(&id).unwrap_or(&BTreeMap::new()) != &static_defaults;
+        let has_other_defaults = image.static_defaults.get(&id) != Some(&static_defaults);
         if (voter.is_some() || is_broker) && has_other_defaults && features::version(image) >= Version::V4 {
             records.push(MetadataRecord::StaticDefaults { id, configs: static_defaults });
         }

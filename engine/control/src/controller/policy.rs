@@ -7,6 +7,7 @@
 //!   a rule therefore keeps working.
 //! - Each change of a request is judged after the request's earlier changes. Otherwise two harmless changes, such as
 //!   removing an override and lowering the default, could break a rule together.
+//! - A node checks its static defaults against the saved ones before it opens a log, and before it replaces them.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,11 +22,12 @@ use engine_metadata::configs::topic_policy::{
 use engine_metadata::image::Topic;
 use engine_metadata::min_isr::default_min_isr;
 use engine_metadata::partitions::PartitionState;
-use engine_metadata::{MetadataImage, MetadataRecord, SCHEMAS_TOPIC, Settings, is_internal};
+use engine_metadata::{MetadataImage, MetadataRecord, SCHEMAS_TOPIC, Settings, features, is_internal};
 use engine_runtime::io::YieldBudget;
+use engine_runtime::version::Version;
 use wire::protocol::{ApiError, ErrorCode};
 
-use super::Context;
+use super::{Context, ControllerRequest};
 
 type Configs = BTreeMap<String, String>;
 
@@ -301,6 +303,69 @@ impl<'a> Policy<'a> {
             }
         }
         Ok(())
+    }
+}
+
+/// Checks that the `settings` of a starting node make no protected topic delete its records sooner. If the node's
+/// earlier defaults are unknown, it must be as mild as one of the brokers.
+///
+/// # Errors
+/// A message that names a topic, the config and the remedy.
+pub async fn check_static_defaults(
+    image: &MetadataImage,
+    settings: &Settings,
+    is_broker: bool,
+    patterns: &TopicPatterns,
+    yield_budget: &YieldBudget,
+) -> Result<(), String> {
+    let node_id = settings.node_id;
+    let saved = match image.static_defaults.get(&node_id) {
+        Some(own) => BTreeSet::from([own]),
+        None => image.brokers.keys().filter_map(|id| image.static_defaults.get(id)).collect(),
+    };
+    if !image.cluster_configs.contains_key(PROTECTED_PATTERN) || saved.contains(&settings.topic_defaults()) {
+        return Ok(());
+    }
+    let saved = Vec::from_iter(saved.into_iter().map(|it| Settings { node_id, static_configs: it.clone() }));
+    let is_controller = image.voters.is_empty() || image.voters.contains_key(&node_id);
+    let own_id = |has_role: bool| if has_role { vec![node_id] } else { Vec::new() };
+    let nodes = Nodes { brokers: own_id(is_broker), controllers: own_id(is_controller) };
+    // The other rules lose no records, so they do not keep a node from starting.
+    let rules = TopicRules { min_replication_factor: None, max_partitions: None, configs: Vec::new() };
+    let policy = Policy { image: Cow::Borrowed(image), settings, patterns, rules, nodes };
+    for topic in image.topics.values() {
+        yield_budget.spend(TOPIC_CONFIGS.len() * saved.len()).await;
+        let after = TopicView::of(image, settings, topic);
+        let check = |settings| {
+            let before = TopicView { settings, ..after };
+            policy.check_change(before, after, &policy.rules, &policy.nodes, TOPIC_CONFIGS.iter())
+        };
+        // `Ok` is less than any error.
+        if let Some(Err(reason)) = saved.iter().map(check).min() {
+            return Err(format!(
+                "this node's settings change a default that the topic {} inherits. {reason} Restore the default in \
+                 the node's settings. To change it, first give each protected topic its own value with `corelog \
+                 topic alter`",
+                topic.name
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Saves the static defaults of a single node for [`check_static_defaults`], because only the nodes of a cluster
+/// announce theirs. They are needed only while the rule for protected topics is set.
+pub(super) fn save_single_node_defaults(context: &mut Context<'_>, request: &ControllerRequest) {
+    let Context { image, settings, .. } = *context;
+    let sets_rule =
+        |it: &MetadataRecord| matches!(it, MetadataRecord::BrokerConfig { name, .. } if name == PROTECTED_PATTERN);
+    let is_needed = match request {
+        ControllerRequest::RegisterBroker(_) => image.cluster_configs.contains_key(PROTECTED_PATTERN),
+        _ => context.records.iter().any(sets_rule),
+    };
+    if is_needed && image.voters.is_empty() && features::version(image) >= Version::V4 {
+        let configs = settings.topic_defaults();
+        context.records.push(MetadataRecord::StaticDefaults { id: settings.node_id, configs });
     }
 }
 

@@ -224,7 +224,7 @@ impl MetadataImage {
                 configs.retain(|name, value| {
                     broker_configs::check_dynamic(&[(name.clone(), value.clone())].into()).is_ok()
                 });
-                replace(&mut self.static_defaults, *id, configs);
+                self.static_defaults.insert_mut(*id, configs);
             }
             MetadataRecord::Acl { binding, removed: false } => self.acls.insert(binding),
             MetadataRecord::Acl { binding, removed: true } => self.acls.remove(binding),

@@ -96,10 +96,11 @@ impl ShardContext {
         self.image.borrow().clone()
     }
 
-    /// Returns true if a topic rule lets only retention delete the records of the partition.
+    /// Returns true if a topic rule lets only retention delete the records of the partition. So it does for a
+    /// topic that the shard is still applying, because its name is not known yet.
     pub(super) fn is_protected(&self, id: PartitionId) -> bool {
         let image = self.image.borrow();
-        image.topics.get(&id.topic_id).is_some_and(|topic| self.topic_patterns.is_protected(&image, &topic.name))
+        image.topics.get(&id.topic_id).is_none_or(|topic| self.topic_patterns.is_protected(&image, &topic.name))
     }
 
     /// Returns true if this broker's slot for a partition leads to this shard.

@@ -51,7 +51,7 @@ impl RecordDeleter {
         for (id, offset) in &request.parts {
             yield_budget.spend(1).await;
             let new_start = |partition: &Partition| {
-                // A partition of a topic that the shard is still applying may be protected too.
+                // The client must retry until the shard knows whether the topic is protected.
                 if !self.context.image.borrow().topics.contains_key(&id.topic_id) {
                     return Err(ErrorCode::NotLeaderOrFollower);
                 }

@@ -19,6 +19,9 @@ const FROZEN: &[(&str, &str)] = &[
     ("engine/golden/v3", "e63261afe6319d1c"),
     ("engine/tests/fixtures/v3", "2004543387900631"),
     ("server/tests/fixtures/releases/0.3.0", "f1f4e0d2122687a4"),
+    ("engine/golden/v4", "39979716013dbe63"),
+    ("engine/tests/fixtures/v4", "a280128d200786e3"),
+    ("server/tests/fixtures/releases/0.4.0", "16408806d826bc94"),
 ];
 
 /// The sources that can define a format of a node.

@@ -60,7 +60,7 @@ impl Version {
     /// The newest version of this build. A node uses it unless `corelog.version.max` names another.
     pub const LATEST: Version = Version::V4;
     /// The newest version that a release has frozen.
-    pub const RELEASED: Version = Version::V3;
+    pub const RELEASED: Version = Version::V4;
 
     /// A version that exists only in test builds, so that tests can upgrade a cluster. It adds a field to every
     /// inter-node message. A node supports it only if `corelog.version.max` names it.

@@ -51,7 +51,7 @@ impl Builds {
             Phase::Mixed => !self.rng.one_in(2),
             Phase::Upgrading | Phase::Upgraded => true,
         };
-        let version = if is_next { Version::NEXT } else { Version::RELEASED };
+        let version = if is_next { Version::NEXT } else { Version::OLDEST_RUNNING };
         broker.set_setting(MAX_VERSION, Some(&version.to_string()));
     }
 

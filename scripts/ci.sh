@@ -66,7 +66,8 @@ LONG_TESTS=(--no-fail-fast -- --ignored --skip manual_ --test-threads 3)
 step_long_tests() { test_unprivileged --workspace --exclude corelog-simulation --tests "${LONG_TESTS[@]}"; }
 step_long_simulations() { test_unprivileged --workspace --test simulation "${LONG_TESTS[@]}"; }
 step_clippy() {
-  "$CARGO" clippy --workspace --all-targets -- -D warnings
+  # No other step compiles the planted bugs.
+  "$CARGO" clippy --workspace --all-targets --features planted -- -D warnings
   for manifest in "${OTHER_WORKSPACES[@]}"; do
     # Clippy links nothing, so libFuzzer need not be compiled.
     CUSTOM_LIBFUZZER_PATH=/nonexistent/libfuzzer.a \

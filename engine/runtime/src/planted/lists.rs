@@ -128,7 +128,7 @@ impl Bug {
 
     /// The deliberate bugs that show only with retention, compaction, truncation or a log move between disks. The
     /// engine's node tests enable them.
-    pub const LOG_BUGS: [Bug; 45] = [
+    pub const LOG_BUGS: [Bug; 46] = [
         Bug::StartAheadOfJournal,
         Bug::TombstoneBeforeItsHorizon,
         Bug::CompactedBeforeFlush,

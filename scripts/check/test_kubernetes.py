@@ -4,6 +4,7 @@ It runs in the sandbox of lib/sandbox.py, and needs Debian 12 and micromamba.
 """
 
 import contextlib
+import itertools
 import json
 import os
 import re
@@ -149,14 +150,14 @@ class Release:
         print("     ", wait(f"pod {node} reports '{words}'", find).strip())
 
     def provide_volumes(self, *nodes):
-        """Stands in for a storage provisioner."""
-        for node in nodes:
+        """Stands in for a storage provisioner. A release without a journal volume leaves that one unused."""
+        for node, claim in itertools.product(nodes, ["corelog-journal", "data"]):
             self.volumes[node] = Path(tempfile.mkdtemp(dir=self.folder))
             worker = {"matchExpressions": [{"key": "kubernetes.io/hostname", "operator": "Exists"}]}
             self.kubectl("create", "--validate=false", "--filename=-", input=json.dumps({
                 "apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"generateName": "volume-"},
                 "spec": {"capacity": {"storage": "500Gi"}, "accessModes": ["ReadWriteOnce"],
-                         "claimRef": {"namespace": self.namespace, "name": f"data-corelog-{node}"},
+                         "claimRef": {"namespace": self.namespace, "name": f"{claim}-corelog-{node}"},
                          "local": {"path": str(self.volumes[node])},
                          "nodeAffinity": {"required": {"nodeSelectorTerms": [worker]}}}}))
 
@@ -263,11 +264,13 @@ def release(empty_release):
     prepare_cluster(release)
     release.values = merged(yaml.safe_load(documented("className")), SMALL)
     release.values |= with_nodes(3) | {"pinnedCores": False, "initContainers": [HOLD]}
+    release.values["storage"]["journalSize"] = "10Gi"
     release.write_values(release.values)
     # As Argo CD does before the installation.
     release.shell(documented("preflight.yaml"))
     assert "The cluster is healthy" in release.shell(documented("cluster status"))
-    passed("the documented commands install a secure cluster, under the restricted pod policy")
+    assert release.kubectl("exec", "corelog-0", "--", "find", "/var/lib/corelog-journal", "-name", "*.journal")
+    passed("the documented commands install a secure cluster with journal volumes, under the restricted pod policy")
     return release
 
 
@@ -382,7 +385,7 @@ def test_upgrade(release, loadgen):
 
 def test_pending(release):
     with release.writing():
-        release.kubectl("delete", "pvc/data-corelog-0", "pod/corelog-0")
+        release.kubectl("delete", "pvc/data-corelog-0", "pvc/corelog-journal-corelog-0", "pod/corelog-0")
         release.await_pending(0)
         before = release.processes(1, 2)
         release.expect_refusal(new_setting(), "corelog-0 is not in sync", "safety.allowUnhealthy")

@@ -10,6 +10,11 @@ cd /etc/corelog/pod || exit
 cp "../config/$POD_NAME.toml" corelog.toml
 cp ../config/probe.sh ../config/settings.sh .
 
+# A node does not create its journal directory, because on a host that could hide a missing mount.
+if [ -d /var/lib/corelog-journal ]; then
+  (umask 077 && mkdir -p /var/lib/corelog-journal/journal) || fail "Cannot create a directory on the journal volume."
+fi
+
 # This container has the resources of the node's container, so it gets as many CPUs.
 if [ -n "${PINNED_CPUS:-}" ] && [ "$(nproc)" != "$PINNED_CPUS" ]; then
   fail "The pod may use $(nproc) CPUs of $WORKER; expected $PINNED_CPUS of its own. Give the kubelet" \

@@ -71,6 +71,9 @@ spec:
       volumeMounts:
         - {name: config, mountPath: /etc/corelog/config, readOnly: true}
         - {name: corelog-pod, mountPath: /etc/corelog/pod}
+        {{- if .Values.storage.journalSize }}
+        - {name: corelog-journal, mountPath: /var/lib/corelog-journal}
+        {{- end }}
         {{- if $rackLabel }}
         - {name: corelog-account, mountPath: /var/run/secrets/kubernetes.io/serviceaccount, readOnly: true}
         {{- end }}

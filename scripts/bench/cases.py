@@ -33,7 +33,9 @@ EMULATED = {"cloud": {"latency_us": 1000, "iops": 3000, "mb_per_s": 125},
 VOLUMES = ["xfs", *EMULATED]
 # What happens to the broker during the load.
 EVENTS = ["kill", "failover", "sick", "neighbor", "backlog", "new-replica", "compaction"]
-FEATURES = [*CODECS, *VOLUMES, "journal", "tls", "rf3", "relaxed", *EVENTS]
+FEATURES = [*CODECS, *VOLUMES, "journal", "tls", "rf3", "relaxed", "retention", *EVENTS]
+# With +retention, a segment is closed after this time, and deleted after this time again.
+RETENTION_S = 10
 
 QUEUES = ["rabbitmq", "activemq"]
 CONTESTANTS = ["new", "new-flush", "base", "base-flush", "kafka", "kafka-flush",
@@ -80,6 +82,7 @@ class Case:
     codec: str | None
     event: str | None
     is_relaxed: bool
+    has_retention: bool
     rig: Rig
 
     def accepts(self, contestant: str) -> bool:
@@ -96,6 +99,8 @@ class Case:
 
     def topic_configs(self, contestant: str) -> list[str]:
         configs = ["min.insync.replicas=2"] if self.rig.nodes > 1 else []
+        if self.has_retention:
+            configs += [f"{name}={RETENTION_S * 1000}" for name in ("segment.ms", "retention.ms")]
         if contestant == "kafka-flush":
             configs.append("flush.messages=1")
         elif self.is_relaxed and contestant in ("new", "base"):
@@ -137,4 +142,4 @@ def parse(name: str) -> Case:
         raise ValueError(f"{name} has +journal; expected +cloud or +narrow with it")
     rig = Rig(3 if is_cluster else 1, volume, "journal" in features, "tls" in features, event == "compaction")
     return Case(name, workload, rate or None, int(count[:-1]) if count else None, codec, event,
-                "relaxed" in features, rig)
+                "relaxed" in features, "retention" in features, rig)

@@ -27,7 +27,11 @@ MAX_WAIT_SECONDS = 600
 # The flags of Kafka's own kafka-server-start.sh.
 KAFKA_JVM_FLAGS = ["-Xms1g", "-Xmx1g", "-server", "-XX:+UseG1GC", "-XX:MaxGCPauseMillis=20",
                    "-XX:InitiatingHeapOccupancyPercent=35", "-XX:+ExplicitGCInvokesConcurrent"]
+# By default, both brokers look for expired segments every five minutes.
+RETENTION_SETTINGS = {"log.retention.check.interval.ms": 2000}
 KAFKA_SETTINGS = {
+    # One JVM serves the cases with and without +retention.
+    **RETENTION_SETTINGS,
     # By default, the files of a deleted topic stay for a minute.
     "log.segment.delete.delay.ms": 200,
     "log.initial.task.delay.ms": 1000,
@@ -71,7 +75,7 @@ class Node:
 class Deployment:
     """Clients connect to the first of `nodes`. A `with` block starts them, and at its end deletes their data."""
 
-    def __init__(self, name: str, options: Options, disk: Disk) -> None:
+    def __init__(self, name: str, options: Options, disk: Disk, has_retention: bool = False) -> None:
         self.name = name
         self.options = options
         self.rig = disk.rig
@@ -80,7 +84,7 @@ class Deployment:
         self.nodes = [Node(number, name, disk) for number in range(1, self.rig.nodes + 1)]
         self.first = self.nodes[0]
         self.certificates = self.first.folder / "certificates"
-        self.settings = COMPACTION_SETTINGS if self.rig.compacts else {}
+        self.settings = COMPACTION_SETTINGS if self.rig.compacts else RETENTION_SETTINGS if has_retention else {}
         self.cluster = Cluster()
         self.memory_mib = options.memory_mib
         # The default memory assumes one node per machine, but a comparison of clusters runs six.

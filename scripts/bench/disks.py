@@ -3,6 +3,7 @@
 import contextlib
 import mmap
 import os
+import shutil
 import subprocess
 import tempfile
 import time
@@ -19,8 +20,8 @@ from .options import Options
 MAX_DIRTY_MIB = 512
 PROBE_WRITERS = 8
 PROBE_WRITE_BYTES = 1 << 20
-PROBE_FILE_BYTES = 256 << 20
-MAX_PROBE_SECONDS = 3
+PROBE_EXTENT_BYTES = 64 << 20
+MAX_PROBE_SECONDS = 10
 
 
 class Disk:
@@ -42,7 +43,7 @@ class Disk:
         folder = Path(self.cleanup.enter_context(tempfile.TemporaryDirectory(dir=self.options.data)))
         image = folder / "image"
         if self.rig.volume in EMULATED:
-            gib = self.options.cloud_gib or (3 if self.rig.nodes > 1 or self.rig.has_journal_volume else 6)
+            gib = self.options.cloud_gib or (3 if self.rig.nodes > 1 else 6)
             slow_disk.serve_cloud_volume(image, self.cleanup, size_mib=gib << 10, **EMULATED[self.rig.volume])
         elif self.rig.volume == "xfs":
             image.touch()
@@ -73,23 +74,26 @@ class Disk:
         time.sleep(max(0, self.deleted_at + self.options.settle_seconds - warm_up_s - time.monotonic()))
 
     def durable_mb_per_s(self) -> float:
-        """Measures concurrent, sequential and durable writes. Each writer starts its file again when it is full."""
+        """Measures concurrent, sequential and durable writes of new blocks. Overwriting would be faster."""
         block = mmap.mmap(-1, PROBE_WRITE_BYTES)  # aligned for direct I/O
         block.write(os.urandom(PROBE_WRITE_BYTES))
 
         def write(path: Path) -> int:
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_DIRECT | os.O_DSYNC)
-            os.posix_fallocate(descriptor, 0, PROBE_FILE_BYTES)
             written = 0
-            while time.monotonic() < begun + min(MAX_PROBE_SECONDS, self.options.seconds / 4):
-                written += os.pwrite(descriptor, block, written % PROBE_FILE_BYTES)
+            while time.monotonic() < end and written < max_bytes / PROBE_WRITERS:
+                if written % PROBE_EXTENT_BYTES == 0:
+                    os.posix_fallocate(descriptor, written, PROBE_EXTENT_BYTES)
+                written += os.pwrite(descriptor, block, written)
             os.close(descriptor)
             return written
 
         paths = [self.folders[0] / f"probe-{number}" for number in range(PROBE_WRITERS)]
         os.sync()
         self.settle()
+        max_bytes = min(self.options.max_run_gb * 1e9, shutil.disk_usage(self.folders[0]).free) / 2
         begun = time.monotonic()
+        end = begun + min(MAX_PROBE_SECONDS, self.options.seconds / 4)
         with ThreadPoolExecutor(PROBE_WRITERS) as pool:
             rate = sum(pool.map(write, paths)) / (time.monotonic() - begun) / 1e6
         for path in paths:

@@ -50,6 +50,10 @@ def cache_share(deployment: Deployment) -> float | None:
     return min(used) / deployment.cache_bytes()
 
 
+def stored_mb(deployment: Deployment) -> float:
+    return size_mib(deployment.first.data) * 2**20 / 1e6
+
+
 def cpu_costs(counts: Totals, mb_per_s: float, records_per_s: float) -> Values:
     """Returns the rates, with the CPU time that `counts` has for them."""
     cores = counts["cpu"] / counts["seconds"]
@@ -134,6 +138,8 @@ def timed_load(run: Run, work: events.Work | None) -> Values:
     if work_s:
         values["work_s"] = work_s.result()
         values["work_mb_per_s"] = deployment.options.backlog_gb * 1e3 / work_s.result()
+    if run.case.has_retention:
+        values["data_mb"] = stored_mb(deployment)
     if run.case.event == "sick":
         delayed = [round(row["second"]) for row in report["series"] if (row["p99_ms"] or 0) >= PAUSE_S * 500]
         values["delayed_until_s"] = max(delayed, default=0)
@@ -270,7 +276,7 @@ def quick_start(run: Run) -> Values:
                        input=b"hello\n", stdout=subprocess.DEVNULL, check=True)
     prepare(deployment, "run")
     deployment.wait_until_freed("loadgen-")
-    return {"ok": True, "data_mb": size_mib(deployment.first.data) * 2**20 / 1e6}
+    return {"ok": True, "data_mb": stored_mb(deployment)}
 
 
 PROCEDURES = {"java-producer": java_producer, "paper-consumer": paper_consumer, "restart": restart, "rejoin": rejoin,

@@ -99,7 +99,7 @@ def add_run_flags(parser: argparse.ArgumentParser, seconds: int, part_minutes: f
     add("--backlog-gb", type=float, default=2, metavar="N",
         help="data for +backlog, +new-replica, +compaction and restart (%(default)s)")
     add("--cloud-gib", type=positive, metavar="N",
-        help="size of each cloud volume, which is in memory (6; with several volumes, 3)")
+        help="size of each cloud volume, which is in memory (6; with three nodes, 3)")
     add("--java-records", type=positive, default=500_000, metavar="N",
         help="records in a run of java-producer (%(default)s)")
 

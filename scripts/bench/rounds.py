@@ -73,7 +73,7 @@ class Session:
                 return server.measure(case, contestant != name, step.half_s)
             cleanup.callback(server.delete_topics)
         else:
-            server = cleanup.enter_context(Deployment(name, self.options, self.disk))
+            server = cleanup.enter_context(Deployment(name, self.options, self.disk, case.has_retention))
         values: Values = {}
         try:
             raw = self.results.folder / "raw" / tag

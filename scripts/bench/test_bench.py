@@ -21,7 +21,7 @@ def test_the_saved_results_give_the_published_page(tmp_path):
 def test_case_names_parse():
     rig = cases.Rig(nodes=3, volume="cloud", has_journal_volume=False, has_tls=True, compacts=False)
     name = "keyed@20k+lz4+sick+cloud+tls+100p"
-    assert cases.parse(name) == cases.Case(name, "keyed", "20k", 100, "lz4", "sick", False, rig)
+    assert cases.parse(name) == cases.Case(name, "keyed", "20k", 100, "lz4", "sick", False, False, rig)
     for name in [*published.CASES, *sum(cases.GROUPS.values(), [])]:
         assert cases.parse(name).accepts("new")
 

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use clap::{Arg, Command, CommandFactory};
 use corelog_broker::apis::{self, Api};
+use corelog_broker::security::ineffective;
 use engine_metadata::brokers::EndpointType;
 use engine_metadata::configs::{config_docs, reference};
 
@@ -191,8 +192,10 @@ fn command_sections(path: &str, command: &Command) -> String {
     }
     let about = command.get_long_about().or(command.get_about()).expect("every command has help").to_string();
     let header = table_header(&["Argument", "Default", "Description"]);
+    // cli.md describes the flags for the connection and the output, which have a heading in the help.
+    let is_shared = |arg: &Arg| arg.is_global_set() && arg.get_help_heading().is_some();
     let rows: String =
-        command.get_arguments().filter(|arg| !arg.is_hide_set() && !arg.is_global_set()).map(flag_row).collect();
+        command.get_arguments().filter(|arg| !arg.is_hide_set() && !is_shared(arg)).map(flag_row).collect();
     let table = if rows.is_empty() { rows } else { header + &rows };
     format!("\n### `{path}`\n\n{}.\n{table}{subcommands}", about.trim_end_matches('.'))
 }
@@ -213,7 +216,8 @@ fn setting_row(config: &reference::ConfigReference) -> String {
     };
     let mut description = config_docs::documentation(config.name).expect("every config has a description").into_owned();
     description.extend(config.inherits.map(|name| format!(" The default comes from the broker setting `{name}`.")));
-    table_row(&[&code_list([config.name]), &config.type_name.to_lowercase(), &default, config.dynamic, &description])
+    let dynamic = if ineffective::never_applies(config.name).is_some() { "no" } else { config.dynamic };
+    table_row(&[&code_list([config.name]), &config.type_name.to_lowercase(), &default, dynamic, &description])
 }
 
 /// Returns the sections of the top-level commands with these names.

@@ -308,7 +308,7 @@ async fn force_standalone(io: &Io, node: &StoppedNode, confirm: Option<String>) 
         "Node {id} has the metadata of cluster {} up to offset {}: {} topic(s), {} partition(s), voters \
          {:?}.\nContinue only if a majority of these voters is permanently lost, and only on the one \
          survivor with the highest offset.\n- Metadata changes that did not reach this node are lost. A \
-         partition that was reassigned since then returns, empty, to\n  its old brokers; its records remain \
+         partition that was reassigned since then returns to its old\n  brokers, and can be empty there; its records then remain \
          in the data directories of the new brokers.\n- {elections}\n- Every other node stops when it makes \
          contact with this one, and is not a voter after its restart.",
         image.cluster_id,

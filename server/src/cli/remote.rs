@@ -232,7 +232,7 @@ impl Survey<'_> {
         let paused = self.partitions.iter().filter(|it| it.tier.is_retention_paused).count();
         if paused > 0 {
             notes.push(format!(
-                "The retention of {paused} restored partitions is paused. Run `corelog remote resume-retention`."
+                "The retention of {paused} restored partition(s) is paused. Run `corelog remote resume-retention`."
             ));
         }
         notes.extend_from_slice(&self.problems);

@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use credentials::files::read_file;
+use credentials::files::{only_password, read_file, read_text};
 use credentials::http::is_local;
 use reqwest::Url;
 
@@ -88,12 +88,11 @@ impl ExternalRegistryFlags {
                         --schema-registry-password-file."
                 .to_owned());
         }
-        for (flag, path) in [("password-file", &password_file), ("ca", &ca)] {
-            path.as_deref()
-                .map(read_file)
-                .transpose()
-                .map_err(|reason| format!("--schema-registry-{flag}: {reason}."))?;
+        if let Some(path) = &password_file {
+            let checked = read_text(path).and_then(|text| only_password(path, &text).map(drop));
+            checked.map_err(|reason| format!("--schema-registry-password-file: {reason}."))?;
         }
+        ca.as_deref().map(read_file).transpose().map_err(|reason| format!("--schema-registry-ca: {reason}."))?;
         Ok(Some(ExternalRegistryConfig { url, user, password_file, ca }))
     }
 }

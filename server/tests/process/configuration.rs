@@ -45,6 +45,19 @@ fn check(folder: &Folder, name: &str, file: &str) -> (Option<i32>, String) {
 }
 
 #[test]
+fn the_check_reads_the_password_of_an_external_registry() {
+    let folder = Folder::new("check-registry-password");
+    let file = "schema-registry-url = 'https://127.0.0.1:1'\nschema-registry-user = 'a'\n\
+                schema-registry-password-file = 'password'\n";
+    for (password, expected) in [("secret\n", 0), ("secret \n", 1), ("", 1)] {
+        write_file(&folder, "password", password);
+        let (status, log) = check(&folder, "corelog.toml", file);
+        assert_eq!(status, Some(expected), "{log}");
+        assert_eq!(log.contains("--schema-registry-password-file"), expected == 1, "{log}");
+    }
+}
+
+#[test]
 fn checking_a_valid_configuration_changes_nothing() {
     let folder = Folder::new("check-valid");
     let occupied = TcpListener::bind("127.0.0.1:0").expect("a port");

@@ -192,7 +192,7 @@ pub fn static_warnings(security: &Security, flags: &SecurityConfig) -> Vec<Strin
 }
 
 /// Returns the reason why the dynamic config `name` has no effect on any node, whatever its listeners are.
-fn never_applies(name: &str) -> Option<&'static str> {
+pub fn never_applies(name: &str) -> Option<&'static str> {
     let base_name = strip_listener_prefix(name);
     let prefix = base_name.and_then(|base_name| name.strip_suffix(base_name)).unwrap_or_default();
     let is_dynamic_limit = matches!(base_name, Some("max.connections" | "max.connection.creation.rate"));

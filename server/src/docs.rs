@@ -216,7 +216,12 @@ fn setting_row(config: &reference::ConfigReference) -> String {
     };
     let mut description = config_docs::documentation(config.name).expect("every config has a description").into_owned();
     description.extend(config.inherits.map(|name| format!(" The default comes from the broker setting `{name}`.")));
-    let dynamic = if ineffective::never_applies(config.name).is_some() { "no" } else { config.dynamic };
+    let can_apply = |prefix: &str| ineffective::never_applies(&format!("{prefix}{}", config.name)).is_none();
+    let dynamic = match config.dynamic {
+        dynamic if can_apply("") => dynamic,
+        "per broker" if can_apply("listener.name.a.") => "per broker, after `listener.name.NAME.`",
+        _ => "no",
+    };
     table_row(&[&code_list([config.name]), &config.type_name.to_lowercase(), &default, dynamic, &description])
 }
 

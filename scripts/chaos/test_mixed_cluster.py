@@ -167,6 +167,11 @@ class Nodes(Cluster):
     def query(self, words):
         return json.loads(self.run(f"{words} --json", statuses=(0, UNHEALTHY)))
 
+    def acls(self):
+        """Returns the fields that the command line of every release prints."""
+        fields = ["principal", "resource_type", "name", "pattern", "operation", "permission", "host"]
+        return [[it[field] for field in fields] for it in self.query("acl list")]
+
     def http(self, node, path, body=None, user="admin"):
         """Sends a GET, or a POST of `body`. Returns the status and the text of the response."""
         login = base64.b64encode(f"{user}:{PASSWORD}".encode()).decode()
@@ -827,7 +832,7 @@ class Backup:
         self.schemas = copy.deepcopy(upgrade.schemas)
         self.offsets = committed_offsets(cluster, upgrade.events.group, "events")
         assert min(self.offsets) > 0, f"the group has the offsets {self.offsets}"
-        self.acls = cluster.query("acl list")
+        self.acls = cluster.acls()
         self.cluster_id = cluster.query("cluster status")["cluster_id"]
         status = lambda: {(it["topic"], it["partition"]): it for it in cluster.query("remote status")["partitions"]}
         ends = {key: it["remote_end_offset"] + it["local_only_records"] for key, it in status().items()}
@@ -846,7 +851,7 @@ class Backup:
                 cluster.add_user(user)
             cluster.wait_until_healthy()
             cluster.run("remote verify")
-            assert cluster.query("acl list") == self.acls, "the restored ACLs"
+            assert cluster.acls() == self.acls, "the restored ACLs"
             self.upgrade.access.intrude(cluster)
             self.upgrade.events.verify_prefix(cluster, self.records)
             self.upgrade.transactions.verify_tiered(cluster, self.ended)

@@ -345,6 +345,8 @@ fn denials_are_added_first_and_removed_last() {
     };
     apply(&cli, &file("old-allowed", "old-denied"), "--yes").expect_status(0);
     apply(&cli, &file("new-allowed", "new-denied"), "--yes --prune --scope acls").expect_status(0);
+    // A response does not wait for the file.
+    broker.stop();
     let log = fs::read_to_string(audit_log).expect("the audit log exists");
     let lines = Vec::from_iter(log.lines());
     let last_line = |user| lines.iter().rposition(|line| line.contains(user)).expect("each change is logged");

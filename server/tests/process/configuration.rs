@@ -49,7 +49,7 @@ fn the_check_reads_the_password_of_an_external_registry() {
     let folder = Folder::new("check-registry-password");
     let file = "schema-registry-url = 'https://127.0.0.1:1'\nschema-registry-user = 'a'\n\
                 schema-registry-password-file = 'password'\n";
-    for (password, expected) in [("secret\n", 0), ("secret \n", 1), ("", 1)] {
+    for (password, expected) in [("secret\n", 0), ("secret \n", 1), ("secret\nmore\n", 1)] {
         write_file(&folder, "password", password);
         let (status, log) = check(&folder, "corelog.toml", file);
         assert_eq!(status, Some(expected), "{log}");

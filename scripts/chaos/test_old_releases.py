@@ -6,7 +6,7 @@ The real old release writes tiered and compacted topics, transactions, group off
 import pytest
 import tools
 from brokers import wait_until
-from test_mixed_cluster import (
+from chaos.test_mixed_cluster import (
     LEVELS,
     PARTITIONS,
     TIERED,

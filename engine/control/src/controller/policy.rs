@@ -307,7 +307,7 @@ impl<'a> Policy<'a> {
 }
 
 /// Checks that the `settings` of a starting node make no protected topic delete its records sooner. If the node's
-/// earlier defaults are unknown, it must be as mild as one of the brokers.
+/// earlier defaults are unknown, each topic must keep its records at least as long as on one of the other brokers.
 ///
 /// # Errors
 /// A message that names a topic, the config and the remedy.

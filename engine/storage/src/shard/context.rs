@@ -96,8 +96,8 @@ impl ShardContext {
         self.image.borrow().clone()
     }
 
-    /// Returns true if a topic rule lets only retention delete the records of the partition. So it does for a
-    /// topic that the shard is still applying, because its name is not known yet.
+    /// Returns true if a topic rule lets only retention delete the records of the partition. A topic that is missing
+    /// from the shard's metadata image counts as protected, because the rule cannot be checked without its name.
     pub(super) fn is_protected(&self, id: PartitionId) -> bool {
         let image = self.image.borrow();
         image.topics.get(&id.topic_id).is_none_or(|topic| self.topic_patterns.is_protected(&image, &topic.name))

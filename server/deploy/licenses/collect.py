@@ -36,6 +36,7 @@ CRATES_WITHOUT_TEXT = {
                     ("MIT", "Copyright (c) 2020-2026 Dmitry Dygalo")),
     **dict.fromkeys(["libmimalloc-sys", "mimalloc"],
                     ("MIT", "Copyright (c) 2018-2026, OscarTHZhang, Microsoft Research, Daan Leijen")),
+    "oauth2": ("Apache-2.0", "Copyright Alex Crichton, Florin Lipan and David A. Ramos"),
     **dict.fromkeys(["plotters", "plotters-backend", "plotters-svg"], ("MIT", "Copyright (c) 2019 Hao Hou")),
     "raft-proto": ("Apache-2.0", "Copyright 2019 TiKV Project Authors"),
     "rasciigraph": ("MIT", "Copyright (c) Orhan Balci"),

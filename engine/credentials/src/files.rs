@@ -84,6 +84,16 @@ fn unreadable(name: &Path, error: &io::Error) -> String {
     format!("file {} cannot be read: {error}", name.display())
 }
 
+/// Returns `path` if it exists. This is for flags such as `--cluster-secret`, whose names do not ask for a file.
+///
+/// # Errors
+/// If it does not exist. The message omits `path`, because the user may have given the secret itself.
+pub fn path_of_secret(path: &Path) -> Result<&Path, String> {
+    std::fs::metadata(path).map(|_| path).map_err(|error| {
+        format!("the file cannot be read: {error}; expected the path of a file, and not the secret itself")
+    })
+}
+
 /// Reads a text file in the format [`TextFormat::SETTINGS`].
 ///
 /// # Errors

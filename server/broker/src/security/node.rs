@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use base64::prelude::{BASE64_STANDARD, Engine};
-use credentials::files::{read_file, read_text};
+use credentials::files::{path_of_secret, read_file, read_text};
 use engine::node::ClusterConfig;
 use engine_metadata::acls::GROUPS_CLAIM_CONFIG;
 use engine_metadata::brokers::CLUSTER_LISTENER;
@@ -113,12 +113,12 @@ impl Security {
             initial_users: flags
                 .scram_users
                 .as_deref()
-                .map_or(Ok(Vec::new()), credentials::users::read)
+                .map_or(Ok(Vec::new()), |path| credentials::users::read(path_of_secret(path)?))
                 .map_err(|reason| format!("--scram-users: {reason}"))?,
             metrics: flags
                 .metrics_auth
                 .as_deref()
-                .map(|path| MetricsAuth::new(path, configs))
+                .map(|path| MetricsAuth::new(path_of_secret(path)?, configs))
                 .transpose()
                 .map_err(|reason| format!("Cannot set up --metrics-auth: {reason}"))?,
             configs: configs.clone(),
@@ -172,8 +172,9 @@ impl Security {
     /// If the credentials are invalid, or if they are required but missing.
     pub fn configure_cluster(&mut self, cluster: &ClusterConfig, flags: &SecurityConfig) -> Result<(), String> {
         if let Some(path) = &flags.cluster_secret {
-            let stores = read_file(path).and_then(|secret| certificates::stores_from_secret(&secret));
-            return stores
+            return path_of_secret(path)
+                .and_then(read_file)
+                .and_then(|secret| certificates::stores_from_secret(&secret))
                 .and_then(|stores| tls::install_node_stores(stores, &cluster.trust))
                 .map_err(|reason| format!("--cluster-secret: {reason}"));
         }

@@ -1,4 +1,5 @@
-//! Tests that users' text stays inside one line of an error, and inside one word of a suggested command.
+//! Tests that users' text stays inside one line of an error, and inside one word of a suggested command. A secret stays
+//! out of both.
 
 use wire::protocol::messages::JoinGroupRequest;
 use wire::protocol::messages::join_group::JoinGroupRequestProtocol;
@@ -73,5 +74,18 @@ fn a_line_break_in_a_name_starts_no_line_of_an_error() {
     for ran in [cli.run("group delete billing --yes"), check_config(&folder, "--pin app\nDeleted")] {
         let error = ran.expect_status(1).stderr;
         assert!(error.contains("app\\nDeleted") && !error.contains("\nDeleted"), "{error}");
+    }
+}
+
+#[test]
+fn a_secret_in_place_of_its_file_is_not_logged() {
+    let folder = Folder::new("messages-secrets");
+    for flags in [
+        "--controllers 1@127.0.0.1:1 --cluster-secret",
+        "--listen SASL_PLAINTEXT://127.0.0.1:0 --scram-users",
+        "--metrics-auth",
+    ] {
+        let log = check_config(&folder, &format!("{flags} admin=hidden/password")).expect_status(1).stderr;
+        assert!(log.contains("expected the path of a file") && !log.contains("hidden"), "{flags}: {log}");
     }
 }

@@ -183,12 +183,14 @@ impl<'a> DirScan<'a> {
                  this broker; run `corelog log verify` to list them"
             );
         }
-        for (number, directories) in self.entries.iter().enumerate() {
-            for directory in directories {
-                match self.known(directory) {
-                    Some(id) => self.record_location(&mut locations, id, number, directory).await?,
-                    None => self.handle_unlisted(&mut locations, number, directory, journals).await?,
-                }
+        let numbered = self.entries.iter().enumerate();
+        let all = numbered.flat_map(|(number, names)| names.iter().map(move |name| (number, name)));
+        // A directory with the fallback name supersedes the one with the usual name, so it must be settled first.
+        let (fallbacks, others): (Vec<_>, Vec<_>) = all.partition(|(_, name)| parse_fallback_name(name).is_some());
+        for (number, directory) in fallbacks.into_iter().chain(others) {
+            match self.known(directory) {
+                Some(id) => self.record_location(&mut locations, id, number, directory).await?,
+                None => self.handle_unlisted(&mut locations, number, directory, journals).await?,
             }
         }
         Ok(locations)
@@ -256,7 +258,14 @@ impl<'a> DirScan<'a> {
             Ok(Disposition::Partition(id) | Disposition::NotInJournal(id))
                 if self.recovered.implausible.contains(&id) =>
             {
-                return self.keep_aside(locations, id, number, directory).await;
+                let kept = self.keep_aside(locations, id, number, directory).await?;
+                tracing::error!(
+                    "the checkpoint has impossible values for a partition; its files stay in {}, and the partition is \
+                     recreated empty in directory {}",
+                    kept.display(),
+                    fallback_name(id)
+                );
+                return Ok(());
             }
             Ok(Disposition::Partition(id)) => return self.record_location(locations, id, number, directory).await,
             Ok(Disposition::MoveCopy(id)) => {
@@ -272,18 +281,19 @@ impl<'a> DirScan<'a> {
                 return remove_partition_dir(io, &Trash::default(), data_dir, &dir).await;
             }
             Ok(Disposition::NotInJournal(id)) => {
-                let other = data_dir.join(fallback_name(id));
-                if lost == LostJournals::ToBeRestored || dir == other {
+                // A crash after the move to the quarantine directory would leave no evidence of the loss.
+                let needs_consent = directory == fallback_name(id);
+                if lost == LostJournals::ToBeRestored || needs_consent && lost != LostJournals::Accepted {
                     return Err(lost_journal(&dir));
                 }
-                directory::create_at(io, &other, id).await?;
+                let kept = self.keep_aside(locations, id, number, directory).await?;
                 tracing::error!(
                     directory,
                     "the journal (write-ahead log) is corrupt and has lost the list of this partition's segments; \
-                     recreating the partition empty in directory {}. The old directory stays on disk, but is not used",
-                    other.display()
+                     recreating the partition empty in directory {}. The old files stay in {}, but are not used",
+                    fallback_name(id),
+                    kept.display()
                 );
-                locations.found.insert(id, FoundDir { data_dir: number, has_alternate_name: true });
                 locations.recreated.insert(id);
                 return Ok(());
             }
@@ -322,15 +332,15 @@ impl<'a> DirScan<'a> {
         Ok(())
     }
 
-    /// Keeps the files of a partition whose checkpointed state is not plausible, and gives its new log another
-    /// directory. If the files are already in that directory, they move to the quarantine directory.
+    /// Keeps the files of a partition that cannot use them, and gives its new log another directory. If the files are
+    /// already in that directory, they move to the quarantine directory. Returns the directory that has the files.
     async fn keep_aside(
         &self,
         locations: &mut PartitionLocations,
         id: PartitionId,
         number: usize,
         directory: &str,
-    ) -> io::Result<()> {
+    ) -> io::Result<PathBuf> {
         let data_dir = &self.data_dirs[number];
         let other = data_dir.join(fallback_name(id));
         let mut kept = data_dir.join(directory);
@@ -339,15 +349,11 @@ impl<'a> DirScan<'a> {
             self.io.rename(&other, &kept).await?;
             self.io.sync_dir(&quarantine_dir(data_dir)).await?;
         }
-        directory::create_at(self.io, &other, id).await?;
-        tracing::error!(
-            "the checkpoint has impossible values for a partition; its files stay in {}, and the partition is \
-             recreated empty in directory {}",
-            kept.display(),
-            other.display()
-        );
-        locations.found.insert(id, FoundDir { data_dir: number, has_alternate_name: true });
-        Ok(())
+        if !locations.found.get(&id).is_some_and(|found| found.has_alternate_name) {
+            directory::create_at(self.io, &other, id).await?;
+            locations.found.insert(id, FoundDir { data_dir: number, has_alternate_name: true });
+        }
+        Ok(kept)
     }
 
     /// Inspects `dir`, one of two directories found for partition `id`, so that the caller can pick the newer one.

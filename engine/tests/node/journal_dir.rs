@@ -197,6 +197,23 @@ fn lost_device_is_replaced_with_accept_loss() {
 }
 
 #[test]
+fn replacement_of_a_lost_device_can_be_lost_too() {
+    let mut machine = Machine::after(1, separate("/fast"));
+    machine.start(separate("/fast")).stop();
+    for (earlier_losses, dir) in ["/second", "/third", "/fourth"].into_iter().enumerate() {
+        machine.world.mount_disk(machine.node, dir.as_ref(), 1 << 30);
+        machine.assert_refused(separate(dir), "--accept-loss");
+        machine.records = 0;
+        machine.run(NodeConfig { accept_loss: true, ..separate(dir) });
+        machine.start(separate(dir)).stop();
+        let mut kept = machine.world.files(machine.node);
+        kept.retain(|(path, _)| path.to_string_lossy().contains("/@quarantine/"));
+        kept.retain(|(path, _)| path.extension().is_some_and(|extension| extension == "log"));
+        assert_eq!(kept.len(), earlier_losses * PARTITIONS as usize);
+    }
+}
+
+#[test]
 #[ignore = "long"]
 fn adoption_and_retirement_are_crash_safe() {
     for (before, change) in [(plain(), separate("/fast")), (separate("/fast"), retiring("/fast"))] {

@@ -65,7 +65,7 @@ pub enum MirrorCommand {
     /// Compare the copies with the source
     ///
     /// Compares the checksum of each batch, and in a compacted topic the latest value of each key. The brokers read all
-    /// records on both clusters. The exit status is 3 if a partition differs or cannot be compared
+    /// records on both clusters. The exit status is 3 if a partition differs, has stopped or cannot be compared
     Verify(Selection),
     /// Make the copies writable once they have all records of the source
     ///

@@ -35,6 +35,8 @@ struct Checked<'a> {
     #[serde(flatten)]
     verdict: Option<Verdict>,
     error: Option<AdminError>,
+    /// True if the partition no longer copies, so that the source's later records will not arrive.
+    is_stopped: bool,
 }
 
 impl Checked<'_> {
@@ -50,6 +52,7 @@ impl Checked<'_> {
             verdict.and_then(|it| it.first_difference).map(differs),
             verdict.and_then(|it| it.deleted_from_copy.clone()).map(deleted),
             self.error.as_ref().map(|error| format!("{name} was not compared: {error}")),
+            self.is_stopped.then(|| format!("{name} has stopped copying; `corelog mirror status` gives the reason.")),
         ];
         findings.into_iter().flatten().collect()
     }
@@ -57,7 +60,7 @@ impl Checked<'_> {
 
 #[derive(Serialize)]
 struct Report<'a> {
-    /// True if all selected partitions have been compared, and are the same on both sides.
+    /// True if all selected partitions have been compared, are the same on both sides, and have not stopped.
     is_identical: bool,
     /// The number of partitions that were left out after too many failures.
     not_attempted: usize,
@@ -84,7 +87,13 @@ pub(super) fn run(client: &ClientArgs, selection: &Selection) -> Outcome {
                 Err(_) => _ = failures_in_a_row.fetch_add(1, Ordering::Relaxed),
             }
             let error = result.as_ref().err().cloned();
-            results.push(Checked { topic: &topic.name, partition: partition.partition, verdict: result.ok(), error });
+            results.push(Checked {
+                topic: &topic.name,
+                partition: partition.partition,
+                verdict: result.ok(),
+                error,
+                is_stopped: partition.state == State::Stopped,
+            });
         }
         results
     };
@@ -185,5 +194,20 @@ impl Verifier<'_> {
             }
         }
         self.admin.mirror_digests(self.mirror, request)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stopped_partition_fails_although_its_records_match() {
+        let findings = |is_stopped| {
+            let verdict = Some(Comparison::new(false, None).finish());
+            Checked { topic: "orders", partition: 0, verdict, error: None, is_stopped }.findings()
+        };
+        assert!(findings(false).is_empty());
+        assert_eq!(findings(true), ["orders-0 has stopped copying; `corelog mirror status` gives the reason."]);
     }
 }

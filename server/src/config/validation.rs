@@ -58,8 +58,9 @@ fn data_dirs(mut given: Vec<PathBuf>, mut retired: Vec<PathBuf>) -> Result<Vec<P
         if dir.to_string_lossy().contains(|c| ('\u{80}'..='\u{9f}').contains(&c)) {
             return Err(format!(
                 "The data directory \"{}\" has a control character, because a .properties file without a byte order \
-                 mark is read as Latin-1. If the node has data, pass its present directory with --data-dir. Otherwise \
-                 save the file with a byte order mark, or choose a name in ASCII.",
+                 mark is read as Latin-1. If the node has data, pass its present directory with --data-dir. Take the \
+                 name from `ls`, because its letters differ from those in the file. Otherwise save the file with a \
+                 byte order mark, or choose a name in ASCII.",
                 dir.to_string_lossy().escape_debug()
             ));
         }

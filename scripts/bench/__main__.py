@@ -24,8 +24,8 @@ def plan(options: Options) -> list[Step]:
     if options.command == "published":
         if unknown := [name for name in options.cases if name not in published.CASES]:
             raise Failure(f"unknown case {unknown[0]}; expected any of {', '.join(published.CASES)}")
-        return [Step(parse(name), published.CONTESTANTS, published.CASES[name].half_s(options.seconds))
-                for name in options.cases or published.CASES]
+        chosen = {name: published.CASES[name] for name in options.cases or published.CASES}
+        return [Step(parse(name), list(it.contestants), it.half_s(options.seconds)) for name, it in chosen.items()]
     if options.command == "paper":
         names = [f"{name}+relaxed" for name in PAPER_BATCHES]
         contestants = [it for it in CONTESTANTS if server_of(it) != "base"]

@@ -34,7 +34,8 @@ VOLUMES = ["xfs", *EMULATED]
 # What happens to the broker during the load.
 EVENTS = ["kill", "failover", "sick", "neighbor", "backlog", "new-replica", "compaction"]
 FEATURES = [*CODECS, *VOLUMES, "journal", "tls", "rf3", "relaxed", "retention", *EVENTS]
-# With +retention, a segment is closed after this time, and deleted after this time again.
+# The topic configs of +retention. A measurement of 30 s then has two full cycles of new and deleted segments.
+SEGMENT_S = 15
 RETENTION_S = 10
 
 QUEUES = ["rabbitmq", "activemq"]
@@ -100,7 +101,7 @@ class Case:
     def topic_configs(self, contestant: str) -> list[str]:
         configs = ["min.insync.replicas=2"] if self.rig.nodes > 1 else []
         if self.has_retention:
-            configs += [f"{name}={RETENTION_S * 1000}" for name in ("segment.ms", "retention.ms")]
+            configs += [f"segment.ms={SEGMENT_S * 1000}", f"retention.ms={RETENTION_S * 1000}"]
         if contestant == "kafka-flush":
             configs.append("flush.messages=1")
         elif self.is_relaxed and contestant in ("new", "base"):

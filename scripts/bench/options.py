@@ -99,7 +99,7 @@ def add_run_flags(parser: argparse.ArgumentParser, seconds: int, part_minutes: f
     add("--backlog-gb", type=float, default=2, metavar="N",
         help="data for +backlog, +new-replica, +compaction and restart (%(default)s)")
     add("--cloud-gib", type=positive, metavar="N",
-        help="size of each cloud volume, which is in memory (6; with three nodes, 3)")
+        help="size of each cloud volume, which is in memory (6; with three nodes, 3; for `published`, 11)")
     add("--java-records", type=positive, default=500_000, metavar="N",
         help="records in a run of java-producer (%(default)s)")
 
@@ -134,7 +134,8 @@ def parse_arguments(words: list[str]) -> Options:
         command.add_argument("--out", type=Path, default=TARGET / "bench" / time.strftime("%F-%H%M%S"),
                              metavar="FOLDER", help="the results (a new folder in target/bench)")
     add_run_flags(sustained, seconds=40)
-    add_run_flags(published, seconds=24, part_minutes=45)
+    add_run_flags(published, seconds=60, part_minutes=45)
+    published.set_defaults(backlog_gb=5, cloud_gib=11)
     add_run_flags(paper, seconds=6)
     return parser.parse_args(words, Options())
 

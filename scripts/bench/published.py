@@ -10,20 +10,21 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from . import charts
-from .cases import EMULATED
+from .cases import EMULATED, RETENTION_S, SEGMENT_S
 from .disks import MAX_DIRTY_MIB
 from .markdown import footnotes, median_and_range, number, page, paragraph, table
 from .results import Results, Row
 
-LABELS = {"new-flush": "Corelog, default", "kafka-flush": "Kafka, flushing",
-          "new": "Corelog, relaxed", "kafka": "Kafka, default"}
-CONTESTANTS = list(LABELS)
-# Corelog and Kafka with similar durability.
-PAIRS = {"Flushed": ("new-flush", "kafka-flush"), "Not flushed": ("new", "kafka")}
-COMPARISONS = {"Both with their defaults, so only Corelog flushes": ("new-flush", "kafka"),
-               "Both flush": PAIRS["Flushed"], "Neither waits for the flush": PAIRS["Not flushed"]}
+LABELS = {"new-flush": "Corelog, default", "kafka": "Kafka, default",
+          "new": "Corelog, relaxed", "kafka-flush": "Kafka, flushing"}
+CONTESTANTS = tuple(LABELS)
+DEFAULTS = ("new-flush", "kafka")
+WITHOUT_FLUSHING_KAFKA = (*DEFAULTS, "new")
+COMPARISONS = {"Both with their defaults, so only Corelog flushes": DEFAULTS,
+               "Both flush": ("new-flush", "kafka-flush"), "Neither waits for the flush": ("new", "kafka")}
 METRICS = {
     "mb_per_s": "MB/s",
+    "work_mb_per_s": "Reader's MB/s",
     "bandwidth_percent": "% of the bandwidth",
     "p50_ms": "Produce p50, ms",
     "p99_ms": "Produce p99, ms",
@@ -33,7 +34,7 @@ METRICS = {
     "device_iops": "IOPS",
     "delayed_until_s": "Last delayed second",
 }
-HIGHER_IS_BETTER = ("mb_per_s", "bandwidth_percent")
+HIGHER_IS_BETTER = ("mb_per_s", "work_mb_per_s", "bandwidth_percent")
 PRODUCE = ("p50_ms", "p99_ms")
 END_TO_END = ("end_to_end_p50_ms", "end_to_end_p99_ms")
 AT_FIXED_RATE = (*PRODUCE, *END_TO_END, "cpu_s_per_gb")
@@ -47,6 +48,7 @@ class About(NamedTuple):
     columns: tuple[str, ...] = ("mb_per_s", *AT_FIXED_RATE)
     # The length of a run, relative to that of a saturated one. 0 if a number of records ends the run.
     length: float = 1
+    contestants: tuple[str, ...] = CONTESTANTS
 
     def half_s(self, saturated_s: int) -> int:
         """Returns the seconds of the warm-up, which are also those of the measurement."""
@@ -54,29 +56,46 @@ class About(NamedTuple):
 
 
 # The option +relaxed applies only to the contestant `new`.
-FEW = "throughput+relaxed"
-HUNDRED = "release-gate+relaxed"
+FEW = "throughput+retention+relaxed"
+HUNDRED = "release-gate+retention+relaxed"
 MANY = "many-partitions+relaxed"
-REPLICATED = "throughput+rf3+relaxed"
+REPLICATED = "throughput+rf3+retention+relaxed"
+COMPRESSED = "throughput+lz4+retention+relaxed"
+ENCRYPTED = "throughput+tls+retention+relaxed"
+BACKLOG = "produce-large+backlog+retention+relaxed"
 LOCAL = "simple@10k+relaxed"
 ON_CLOUD = "simple@10k+cloud+relaxed"
 TOOL = "java-producer+12p+relaxed"
 SICK = "simple@1k+sick+relaxed"
-BANDWIDTH = {f"produce-batches+cloud+{count}p+relaxed": count for count in (12, 100, 1000)}
+BANDWIDTH = {"produce-batches+cloud+12p+retention+relaxed": 12, "produce-batches+cloud+100p+retention+relaxed": 100,
+             "produce-batches+cloud+1000p+relaxed": 1000}
+JOURNAL = "produce-batches+cloud+journal+1000p+relaxed"
+AT_FULL_BANDWIDTH = ("bandwidth_percent", *PRODUCE, "cpu_s_per_gb")
 CASES = {
     FEW: About("12 partitions", "One saturated node, with 3 producers and 3 consumers."),
-    HUNDRED: About("100 partitions", "One saturated node, with 16 producers and 8 consumers."),
-    MANY: About("2,000 partitions", "One saturated node. Keys scatter the records."),
+    HUNDRED: About("100 partitions", "One saturated node, with 16 producers and 8 consumers.",
+                   contestants=WITHOUT_FLUSHING_KAFKA),
+    MANY: About("2,000 partitions", "One saturated node. Keys scatter the records.",
+                contestants=WITHOUT_FLUSHING_KAFKA),
     REPLICATED: About(
         "Three replicas",
         "Three saturated nodes share the CPUs and the disk. The 12 partitions have `min.insync.replicas=2`."),
+    COMPRESSED: About(
+        "lz4", "The load of 12 partitions, with text that the producers compress. MB are counted before compression.",
+        contestants=DEFAULTS),
+    ENCRYPTED: About("TLS", "The load of 12 partitions, with TLS for all clients.", contestants=DEFAULTS),
+    BACKLOG: About(
+        "Backlog reader",
+        "Batches of 64 KiB saturate one node. After the warm-up, a consumer reads another topic, which is in no cache "
+        "of the machine. The measurement lasts until it has read all of it. MB/s are those of the producers.",
+        ("work_mb_per_s", "mb_per_s", *PRODUCE), 2, DEFAULTS),
     LOCAL: About(
         "Local disk", "10,000 records/s on one node with 6 partitions, a producer and a consumer.",
-        AT_FIXED_RATE, 2 / 3),
+        AT_FIXED_RATE, 4 / 15),
     ON_CLOUD: About(
         "Cloud disk",
         f"The same load on XFS, on an emulated volume with {CLOUD_DISK}. The emulation takes CPU time from the broker.",
-        (*AT_FIXED_RATE, "device_iops"), 2 / 3),
+        (*AT_FIXED_RATE, "device_iops"), 4 / 15),
     TOOL: About(
         "Kafka's producer tool",
         "`kafka-producer-perf-test` writes to 12 partitions of one node, with the producer's default settings and "
@@ -88,27 +107,35 @@ CASES = {
         "one second in every two. The latencies omit the warm-up, in which a cluster can detect the fault. The last "
         "column gives the last second with a p99 of 500 ms or more. Pauses affect all brokers alike, whereas slow "
         "flushes would not delay a Kafka that does not flush.",
-        (*AT_FIXED_RATE, "delayed_until_s"), 5 / 4),
+        (*AT_FIXED_RATE, "delayed_until_s"), 1 / 2),
     **{name: About(
         f"Cloud disk, {count:,} partitions",
         "Batches of 16 KiB saturate one node, without consumers. The share counts the record bytes that are both "
         f"acknowledged and written to the volume. At most {MAX_DIRTY_MIB} MiB may wait in the page cache.",
-        ("bandwidth_percent", *PRODUCE, "cpu_s_per_gb"), 1 / 2) for name, count in BANDWIDTH.items()},
+        AT_FULL_BANDWIDTH, contestants=WITHOUT_FLUSHING_KAFKA) for name, count in BANDWIDTH.items()},
+    JOURNAL: About(
+        "Cloud disk with a journal volume",
+        "The load of 1,000 partitions, with the journals on a second volume of the same kind. The share is that of "
+        "the data volume. Kafka has no journal.",
+        AT_FULL_BANDWIDTH, contestants=("new-flush",)),
 }
 # The rows of the table for the front page, each with the case and the metric of every figure in a cell. They are
 # chosen before the run, whichever broker wins.
 HEADLINES = {
-    **{f"{CASES[case].title}, MB/s": [(case, "mb_per_s")] for case in (FEW, HUNDRED, MANY, REPLICATED)},
+    **{f"{CASES[case].title}, MB/s": [(case, "mb_per_s")]
+       for case in (FEW, HUNDRED, MANY, REPLICATED, COMPRESSED, ENCRYPTED)},
+    "Backlog reader / producers, MB/s": [(BACKLOG, "work_mb_per_s"), (BACKLOG, "mb_per_s")],
+    "Kafka's producer tool, MB/s": [(TOOL, "mb_per_s")],
     "CPU s per GB, 12 partitions": [(FEW, "cpu_s_per_gb")],
     **{f"{CASES[case].title}, {name} ms": [(case, metric) for metric in metrics]
        for case in (LOCAL, ON_CLOUD) for name, metrics in [("produce", PRODUCE), ("end-to-end", END_TO_END)]},
-    "Kafka's producer tool, MB/s": [(TOOL, "mb_per_s")],
     "Sick node, produce ms": [(SICK, metric) for metric in PRODUCE],
     "Cloud disk, % of bandwidth": [(case, "bandwidth_percent") for case in BANDWIDTH],
+    "With a journal volume, 1,000 partitions": [(JOURNAL, "bandwidth_percent")],
 }
 # The title of each row of the chart, and the title, the case and the metric of its panels.
 CHART = {
-    "Sustained throughput in MB/s (higher is better)":
+    "Delivered throughput in MB/s (higher is better)":
         [(CASES[case].title, case, "mb_per_s") for case in (FEW, HUNDRED, MANY, REPLICATED)],
     **{f"Latency at 10,000 records/s on the {CASES[case].title.lower()}, in ms (lower is better)":
        [(METRICS[metric].removesuffix(", ms"), case, metric) for metric in (*PRODUCE, *END_TO_END)]
@@ -143,24 +170,29 @@ class Report(Results):
         return show(metric, own) != show(metric, others) and (own > others) == (metric in HIGHER_IS_BETTER)
 
     def summary(self) -> str:
-        rivals = {name: other for pair in PAIRS.values() for name, other in (pair, pair[::-1])}
+        rivals = dict(zip(DEFAULTS, reversed(DEFAULTS), strict=True))
 
         def headline(case: str, metric: str, name: str) -> str:
             median = self.median(case, name, metric)
             text = "–" if median is None else show(metric, median)
-            is_best = self.values(case, rivals[name], metric) and self.beats(case, metric, name, rivals[name])
+            rival = rivals.get(name)
+            is_best = rival and self.values(case, rival, metric) and self.beats(case, metric, name, rival)
             return f"**{text}**" if is_best else text
 
         def cell(sources: list[tuple[str, str]], name: str) -> str:
-            return " / ".join(headline(*it, name) for it in sources) + self.marks(name, [case for case, _ in sources])
+            cases = [case for case, _ in sources]
+            if any(name not in CASES[case].contestants for case in cases):
+                return ""
+            return " / ".join(headline(*it, name) for it in sources) + self.marks(name, cases)
 
         rows = [[title, *(cell(sources, name) for name in CONTESTANTS)] for title, sources in HEADLINES.items()]
         text = table(["", *LABELS.values()], rows)
         legend = paragraph(
-            "The first two brokers flush before they acknowledge, and the last two do not. Bold is the better of each "
-            "pair. Latencies are p50 / p99, at 10,000 records/s, or at 1,000 with the sick node. That node pauses for "
-            f"1 s of every 2 s, and the first {self.half_s(SICK)} s do not count. The cloud disk is emulated, with "
-            f"{CLOUD_DISK}; the last row is for {' / '.join(f'{it:,}' for it in BANDWIDTH.values())} partitions.")
+            "Corelog's default flushes before it acknowledges, and Kafka's does not. Bold is the better of the two. "
+            "An empty cell is not part of the run. Latencies are p50 / p99, at 10,000 records/s, or at 1,000 with the "
+            f"sick node. That node pauses for 1 s of every 2 s, and the first {self.half_s(SICK)} s do not count. The "
+            f"cloud disk is emulated, with {CLOUD_DISK}; its shares are for "
+            f"{' / '.join(f'{it:,}' for it in BANDWIDTH.values())} partitions.")
         return "\n\n".join([text, legend, *footnotes(text)])
 
     def half_s(self, case: str) -> int:
@@ -170,7 +202,7 @@ class Report(Results):
         """Yields a row for each column of each case in which Kafka has the better median."""
         for case, about in CASES.items():
             for metric in about.columns:
-                if self.beats(case, metric, kafka, corelog):
+                if corelog in about.contestants and self.beats(case, metric, kafka, corelog):
                     cells = [self.cell(case, it, metric) + self.marks(it, [case]) for it in (corelog, kafka)]
                     yield [about.title, METRICS[metric], *cells]
 
@@ -185,7 +217,7 @@ class Report(Results):
         """Yields a row for each attempt of each run whose first attempt was not valid."""
         for case, about in CASES.items():
             metrics = list(dict.fromkeys([about.columns[0], "p99_ms"]))
-            for name in CONTESTANTS:
+            for name in about.contestants:
                 for run in self.runs(case, name):
                     for row in run.rows if run.having("void") or run.having("failed") else []:
                         outcome = run.outcome(row) + (", counts" if row is run.counted() else "")
@@ -207,14 +239,16 @@ class Report(Results):
         return [paragraph(rule), table(header, rows, 4) if rows else "No run was void, failed or repeated."]
 
     def incomplete_cases(self) -> list[str]:
-        return [case for case in CASES if any(self.misses_results(case, name) for name in CONTESTANTS)]
+        return [case for case, it in CASES.items() if any(self.misses_results(case, name) for name in it.contestants)]
 
     def section(self, case: str) -> list[str]:
         about = CASES[case]
         cells = lambda name: [self.cell(case, name, metric) for metric in about.columns]
-        rows = [[label + self.marks(name, [case]), *cells(name)] for name, label in LABELS.items()]
+        rows = [[LABELS[name] + self.marks(name, [case]), *cells(name)] for name in about.contestants]
         text = table(["Broker", *(METRICS[it] for it in about.columns)], rows)
         length = f" The warm-up and the measurement last {self.half_s(case)} s each." if about.length else ""
+        if case == BACKLOG:
+            length = f" The warm-up lasts {self.half_s(case)} s, and the topic has {self.setup['GB of a backlog']} GB."
         caveats = "\n".join(f"- {label}: {it}" for name, label in LABELS.items() for it in self.caveats(case, name))
         introduction = paragraph(f"Case `{case}`. {about.text}{length}")
         return [f"### {about.title}", introduction, text, *footnotes(text), caveats]
@@ -233,8 +267,11 @@ class Report(Results):
                 "The flushing Kafka's topics have `flush.messages=1`, and the relaxed Corelog's have "
                 "`durability=relaxed`. **Killing the process of every replica can lose acknowledged records of a "
                 "relaxed topic, unlike in Kafka.** All brokers get the same clients, which run on the brokers' "
-                "machine, with 1 KiB records and `acks=all`. The consumers verify every record. Latency includes the "
-                "producer's linger."),
+                "machine, with 1 KiB records and `acks=all`. The consumers verify every record. Where there are "
+                "consumers, MB/s count only the records that they have received. Latency includes the producer's "
+                f"linger. In the cases with `+retention`, each partition closes a segment after {SEGMENT_S} s, and "
+                f"deletes it {RETENTION_S} s later. The cases with 1,000 or more partitions delete nothing. They would "
+                "replace tiny segments hundreds of times as often as a real broker, and measure mainly that."),
             "## Setup",
             table(["Item", "Value"], self.setup.items(), 2),
             paragraph(
@@ -265,7 +302,8 @@ class Report(Results):
         for place, (name, median) in zip(places, medians.items(), strict=True):
             axes.barh(place, median or 0, 0.8, color=charts.BLUE if name.startswith("new") else charts.ORANGE)
             text = ("no result" if median is None else number(median)) + self.marks(name, [case])
-            texts.append("does not keep up" if name in overloaded else text)
+            text = "does not keep up" if name in overloaded else text
+            texts.append(text if name in CASES[case].contestants else "not run")
             axes.annotate(texts[-1], (median or 0, place), (4, 0), textcoords="offset points", va="center", size=10,
                           color=charts.GREY if median is None else charts.INK, annotation_clip=False)
         longest = max(median or 0 for median in medians.values())
@@ -284,7 +322,7 @@ class Report(Results):
                 axes.set_title(name, size=10)
                 texts += self.draw_panel(axes, case, metric)
         notes = [
-            "The upper pair flushes before it acknowledges, and the lower pair does not. Each panel has its own scale.",
+            "Corelog's default flushes before it acknowledges, and Kafka's does not. Each panel has its own scale.",
             f"Medians of {self.setup['Rounds']} runs, with 1 KiB records and consumers. The cloud disk is emulated, "
             f"with {CLOUD_DISK}.",
             *footnotes("".join(texts)),
@@ -302,7 +340,8 @@ def write(folder: Path) -> bool:
     report.draw(folder / "overview.svg")
     caveats = [f"{case}, {name}: {it}" for case in CASES for name in CONTESTANTS for it in report.caveats(case, name)]
     print("", report.summary(), "", *caveats, sep="\n")
-    incomplete = [case for case in CASES if not all(report.is_complete(case, name) for name in CONTESTANTS)]
+    incomplete = [case for case, about in CASES.items()
+                  if not all(report.is_complete(case, name) for name in about.contestants)]
     if incomplete:
         print("cases with a missing result or a failed attempt:", *incomplete)
     return not incomplete

@@ -181,7 +181,8 @@ class Release:
             "bootstrap.servers": f"{self.domain}:9092", "security.protocol": "SSL", "log_level": 0,
             "ssl.ca.location": str(self.folder / "certs/ca.pem"), "ssl.key.location": key,
             "ssl.certificate.location": key}
-        client = IDEMPOTENT | {"message.timeout.ms": 1000 * TIMEOUT_S}
+        # After a delay, this log shows whether the client has waited for the old address of a pod.
+        client = IDEMPOTENT | {"message.timeout.ms": 1000 * TIMEOUT_S, "debug": "broker", "log_level": 7}
         with CheckedProducer(connection, topic, 6, clients=[client], per_second=10).start() as producer:
             yield
             producer.verify()

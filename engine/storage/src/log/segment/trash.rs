@@ -30,6 +30,9 @@ const MIN_PAUSE: Duration = Duration::from_millis(5);
 const MAX_PAUSE: Duration = Duration::from_millis(200);
 /// Steps grow and pauses shrink by one more factor for each backlog of this many normal steps.
 const STEPS_PER_SPEEDUP: u64 = 2048;
+/// The same for each such amount of writes in flight on the device. A step waits behind them, so small steps would fall
+/// behind the producers, and they cost more for each byte. Benchmark: `produce-large+retention`.
+const WRITE_BYTES_PER_SPEEDUP: usize = 256 << 10;
 /// How long after its deletion a file may stay open elsewhere before it is unlinked as a whole.
 const READER_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -117,8 +120,9 @@ impl Trash {
         io.spawn(Class::Background, async move {
             while this.bytes_in(&dirs) > 0 {
                 for dir in &dirs {
-                    let speedup = 1 + this.bytes_in(&dirs) / this.step_bytes / STEPS_PER_SPEEDUP;
-                    this.step(&task_io, &device, *dir, speedup).await;
+                    let for_backlog = this.bytes_in(&dirs) / this.step_bytes / STEPS_PER_SPEEDUP;
+                    let for_load = (device.write_bytes_in_flight(task_io.now()) / WRITE_BYTES_PER_SPEEDUP) as u64;
+                    this.step(&task_io, &device, *dir, 1 + for_backlog + for_load).await;
                 }
             }
             dirs.iter().for_each(|dir| this.backlog(*dir).has_task = false);

@@ -80,6 +80,11 @@ impl Device {
         turn
     }
 
+    /// Returns the recent average of the bytes in flight, for the writes that do not wait for a turn.
+    pub(crate) fn write_bytes_in_flight(&self, now: Instant) -> usize {
+        self.lock().scheduler.write_bytes_in_flight(now)
+    }
+
     /// Returns true if further operations of `work` would not have to queue.
     pub(crate) fn has_capacity_for(&self, work: DiskWork) -> bool {
         !self.lock().scheduler.has_waiting(work)

@@ -128,9 +128,13 @@ impl Scheduler {
         self.window.on_durable_writes(now, samples);
     }
 
+    pub(super) fn write_bytes_in_flight(&self, now: Instant) -> usize {
+        self.writes_in_flight.get(now, SHARE_PERIOD) as usize
+    }
+
     /// Returns the bytes that `work` may have in flight even if the window is full.
     fn min_share(&self, now: Instant, work: DiskWork) -> usize {
-        if READS.contains(&work) { self.writes_in_flight.get(now, SHARE_PERIOD) as usize } else { 0 }
+        if READS.contains(&work) { self.write_bytes_in_flight(now) } else { 0 }
     }
 
     /// Returns the size to which the operations of `work` should be cut: a multiple of the block size.

@@ -49,6 +49,7 @@ class About(NamedTuple):
     # The length of a run, relative to that of a saturated one. 0 if a number of records ends the run.
     length: float = 1
     contestants: tuple[str, ...] = CONTESTANTS
+    timing: str = " The warm-up and the measurement last {half_s} s each."
 
     def half_s(self, saturated_s: int) -> int:
         """Returns the seconds of the warm-up, which are also those of the measurement."""
@@ -88,7 +89,8 @@ CASES = {
         "Backlog reader",
         "Batches of 64 KiB saturate one node. After the warm-up, a consumer reads another topic, which is in no cache "
         "of the machine. The measurement lasts until it has read all of it. MB/s are those of the producers.",
-        ("work_mb_per_s", "mb_per_s", *PRODUCE), 2, DEFAULTS),
+        ("work_mb_per_s", "mb_per_s", *PRODUCE), 2, DEFAULTS,
+        " The warm-up lasts {half_s} s, and the topic has {backlog_gb} GB."),
     LOCAL: About(
         "Local disk", "10,000 records/s on one node with 6 partitions, a producer and a consumer.",
         AT_FIXED_RATE, 4 / 15),
@@ -100,7 +102,7 @@ CASES = {
         "Kafka's producer tool",
         "`kafka-producer-perf-test` writes to 12 partitions of one node, with the producer's default settings and "
         "without a rate limit or a consumer. The whole run counts.",
-        ("mb_per_s", *PRODUCE), 0),
+        ("mb_per_s", *PRODUCE), 0, timing=""),
     SICK: About(
         "One sick node of three",
         "1,000 records/s with three replicas. From second 1, a node that is not the active controller is paused for "
@@ -246,11 +248,9 @@ class Report(Results):
         cells = lambda name: [self.cell(case, name, metric) for metric in about.columns]
         rows = [[LABELS[name] + self.marks(name, [case]), *cells(name)] for name in about.contestants]
         text = table(["Broker", *(METRICS[it] for it in about.columns)], rows)
-        length = f" The warm-up and the measurement last {self.half_s(case)} s each." if about.length else ""
-        if case == BACKLOG:
-            length = f" The warm-up lasts {self.half_s(case)} s, and the topic has {self.setup['GB of a backlog']} GB."
+        timing = about.timing.format(half_s=self.half_s(case), backlog_gb=self.setup["GB of a backlog"])
         caveats = "\n".join(f"- {label}: {it}" for name, label in LABELS.items() for it in self.caveats(case, name))
-        introduction = paragraph(f"Case `{case}`. {about.text}{length}")
+        introduction = paragraph(f"Case `{case}`. {about.text}{timing}")
         return [f"### {about.title}", introduction, text, *footnotes(text), caveats]
 
     def page(self) -> str:

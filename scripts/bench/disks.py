@@ -18,6 +18,8 @@ from .options import Options
 
 # The page cache that may wait for a cloud volume. By default, it would hold all that Kafka writes in a short run.
 MAX_DIRTY_MIB = 512
+# A volume takes its whole size from the memory, and a journal needs little of it.
+MAX_JOURNAL_VOLUME_GIB = 6
 PROBE_WRITERS = 8
 PROBE_WRITE_BYTES = 1 << 20
 PROBE_EXTENT_BYTES = 64 << 20
@@ -32,18 +34,19 @@ class Disk:
         self.rig = rig
         self.cleanup = cleanup
         self.deleted_at = 0.0
+        gib = options.cloud_gib or (3 if rig.nodes > 1 else 6)
         if rig.is_emulated:
-            self.folders = [self.new_folder() for _ in range(rig.nodes)]
+            self.folders = [self.new_folder(gib) for _ in range(rig.nodes)]
         else:
-            self.folders = [self.new_folder()] * rig.nodes
-        self.journal_folders = [self.new_folder() for _ in range(rig.nodes) if rig.has_journal_volume]
+            self.folders = [self.new_folder(gib)] * rig.nodes
+        journal_gib = min(gib, MAX_JOURNAL_VOLUME_GIB)
+        self.journal_folders = [self.new_folder(journal_gib) for _ in range(rig.nodes) if rig.has_journal_volume]
 
-    def new_folder(self) -> Path:
-        """Returns an empty folder, with a new volume on it if the rig has volumes."""
+    def new_folder(self, gib: int) -> Path:
+        """Returns an empty folder, with a new volume on it if the rig has volumes. An emulated one has `gib` GiB."""
         folder = Path(self.cleanup.enter_context(tempfile.TemporaryDirectory(dir=self.options.data)))
         image = folder / "image"
         if self.rig.volume in EMULATED:
-            gib = self.options.cloud_gib or (3 if self.rig.nodes > 1 else 6)
             slow_disk.serve_cloud_volume(image, self.cleanup, size_mib=gib << 10, **EMULATED[self.rig.volume])
         elif self.rig.volume == "xfs":
             image.touch()

@@ -80,7 +80,8 @@ CASES = {
                 contestants=WITHOUT_FLUSHING_KAFKA),
     REPLICATED: About(
         "Three replicas",
-        "Three saturated nodes share the CPUs and the disk. The 12 partitions have `min.insync.replicas=2`."),
+        "Three saturated nodes share the CPUs and the disk. The 12 partitions have `min.insync.replicas=2`.",
+        contestants=WITHOUT_FLUSHING_KAFKA),
     COMPRESSED: About(
         "lz4", "The load of 12 partitions, with text that the producers compress. MB are counted before compression.",
         contestants=DEFAULTS),
@@ -109,12 +110,12 @@ CASES = {
         "one second in every two. The latencies omit the warm-up, in which a cluster can detect the fault. The last "
         "column gives the last second with a p99 of 500 ms or more. Pauses affect all brokers alike, whereas slow "
         "flushes would not delay a Kafka that does not flush.",
-        (*AT_FIXED_RATE, "delayed_until_s"), 1 / 2),
+        (*AT_FIXED_RATE, "delayed_until_s"), 1 / 2, DEFAULTS),
     **{name: About(
         f"Cloud disk, {count:,} partitions",
         "Batches of 16 KiB saturate one node, without consumers. The share counts the record bytes that are both "
         f"acknowledged and written to the volume. At most {MAX_DIRTY_MIB} MiB may wait in the page cache.",
-        AT_FULL_BANDWIDTH, contestants=WITHOUT_FLUSHING_KAFKA) for name, count in BANDWIDTH.items()},
+        AT_FULL_BANDWIDTH, contestants=DEFAULTS) for name, count in BANDWIDTH.items()},
     JOURNAL: About(
         "Cloud disk with a journal volume",
         "The load of 1,000 partitions, with the journals on a second volume of the same kind. The share is that of "

@@ -46,7 +46,7 @@ storage:
   size: 100Gi
   # The default is the cluster's default storage class.
   className: ""
-  # The size of a second volume for the journals, such as 10Gi. It nearly doubles the rate of small batches on a volume
+  # The size of a second volume for the journals, such as 10Gi. It about doubles the rate of small batches on a volume
   # that is at its maximum bandwidth. A node loses all its data with either volume.
   journalSize: ""
   # The default is `className`.

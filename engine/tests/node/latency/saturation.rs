@@ -5,8 +5,8 @@ use std::time::Duration;
 use engine::node::BypassPolicy;
 use engine_runtime::io::sim::DiskProfile;
 
-use super::machine::{Machine, Setup};
-use super::{UNLIMITED, ms};
+use super::machine::{BATCH_BYTES, Machine, Setup};
+use super::{Background, UNLIMITED, ms, start_work};
 
 const SMALL_BATCH_BYTES: usize = 16_000;
 /// The batches of 21 connections with five requests each.
@@ -41,6 +41,30 @@ fn a_backlog_reader_keeps_up_with_saturating_producers() {
         println!("{live_partitions} partitions: alone {alone:.0}, produced {produced:.0}, read {read:.0} bytes/s");
         assert!(read >= 0.8 * produced && produced >= 0.3 * alone);
     }
+}
+
+#[test]
+#[ignore = "long"]
+fn deletion_keeps_up_with_saturating_producers() {
+    const BACKLOG_BATCHES: usize = 2_000;
+    let setup = Setup { backlog_batches: BACKLOG_BATCHES, backlog_partitions: 2, ..Setup::new(DiskProfile::CLOUD, 2) };
+    let machine = Machine::start(Setup { segment_bytes: 32 << 20, ..setup });
+    let load = machine.saturate_all(IN_FLIGHT);
+    machine.sample_for(&load, ms(1_500));
+    let freed = start_work(&machine, Background::Deletion);
+    let wait_until_freed = |percent: usize| {
+        let end = machine.broker.world.now() + ms(20_000);
+        while freed() < (BACKLOG_BATCHES * BATCH_BYTES * percent / 100) as u64 {
+            assert!(machine.broker.world.now() < end, "the space was not freed");
+            machine.broker.world.run_for(ms(20));
+        }
+        (machine.broker.world.now(), freed())
+    };
+    let (began, before) = wait_until_freed(1);
+    let (ended, after) = wait_until_freed(90);
+    let share = (after - before) as f64 / ended.since(began).as_secs_f64() / BANDWIDTH;
+    println!("share {share:.2}");
+    assert!(share >= 0.8);
 }
 
 #[test]

@@ -30,8 +30,8 @@ const MIN_PAUSE: Duration = Duration::from_millis(5);
 const MAX_PAUSE: Duration = Duration::from_millis(200);
 /// Steps grow and pauses shrink by one more factor for each backlog of this many normal steps.
 const STEPS_PER_SPEEDUP: u64 = 2048;
-/// The same for each such amount of writes in flight on the device. A step waits behind them, so small steps would fall
-/// behind the producers, and they cost more for each byte. Benchmark: `produce-large+retention`.
+/// The speedup also rises by one for each multiple of this many bytes of writes in flight. A step queues behind those
+/// writes, so small steps would free space more slowly than producers fill it. Benchmark: `produce-large+retention`.
 const WRITE_BYTES_PER_SPEEDUP: usize = 256 << 10;
 /// How long after its deletion a file may stay open elsewhere before it is unlinked as a whole.
 const READER_TIMEOUT: Duration = Duration::from_secs(30);

@@ -28,6 +28,7 @@ pub(super) const BATCH_BYTES: usize = 64 << 10;
 pub(super) const SCRUB_INTERVAL: Duration = Duration::from_secs(1);
 /// The topic of the measured producers. The backlog is in the topic of [`Broker`].
 const LIVE_TOPIC: &str = "live";
+const UNLIMITED_RETENTION: (&str, &str) = ("retention.ms", "-1");
 
 /// The configuration of a [`Machine`].
 #[derive(Clone)]
@@ -45,6 +46,8 @@ pub(super) struct Setup {
     pub scrubs: bool,
     /// The `durability` of the producers' topic.
     pub durability: &'static str,
+    /// The other configs of the producers' topic.
+    pub retention: &'static [(&'static str, &'static str)],
     pub shard_memory_bytes: u64,
     pub shard_journal_bytes: u64,
 }
@@ -62,6 +65,7 @@ impl Setup {
             segment_bytes: 4 << 20,
             scrubs: false,
             durability: "flushed",
+            retention: &[UNLIMITED_RETENTION],
             shard_memory_bytes: 256 << 20,
             shard_journal_bytes: (32 << 20) * shards.max(4) as u64 / shards as u64,
         }
@@ -112,10 +116,8 @@ fn batch(key: usize, bytes: usize) -> Bytes {
     batch.finish().into()
 }
 
-fn create_topic(broker: &Broker, name: &str, partitions: i32, durability: &str) {
-    let configs = [("durability", durability), ("retention.ms", "-1")]
-        .map(|(name, value)| (name.into(), Some(value.into())))
-        .into();
+fn create_topic(broker: &Broker, name: &str, partitions: i32, configs: &[(&str, &str)]) {
+    let configs = configs.iter().map(|&(name, value)| (name.into(), Some(value.into()))).collect();
     let topic = NewTopic { name: name.into(), partitions, replication_factor: 1, configs, ..NewTopic::default() };
     broker.control(ControllerRequest::CreateTopics { topics: vec![topic], validate_only: false });
 }
@@ -175,9 +177,10 @@ impl Machine {
             ..TestNode::config(setup.shards)
         };
         let segment_bytes = setup.segment_bytes.to_string();
-        let configs = [("segment.bytes", &*segment_bytes), ("retention.ms", "-1")];
+        let configs = [("segment.bytes", &*segment_bytes), UNLIMITED_RETENTION];
         let broker = Broker::start(world.clone(), node, config.clone(), setup.backlog_partitions, &configs);
-        create_topic(&broker, LIVE_TOPIC, setup.live_partitions, setup.durability);
+        let live_configs = [&[("durability", setup.durability)], setup.retention].concat();
+        create_topic(&broker, LIVE_TOPIC, setup.live_partitions, &live_configs);
         for key in 0..setup.backlog_batches {
             let id = broker.id(key as i32 % setup.backlog_partitions);
             assert_eq!(
@@ -237,7 +240,7 @@ impl Machine {
 
     /// Offers 20 batches per second to a new topic with one partition.
     pub(super) fn offer_to_neighbor(&self, durability: &str) -> Rc<Load> {
-        create_topic(&self.broker, durability, 1, durability);
+        create_topic(&self.broker, durability, 1, &[("durability", durability), UNLIMITED_RETENTION]);
         self.broker.world.run_for(Duration::from_millis(500));
         self.offer_to(self.partitions_of(durability, 1), 20.0 * self.setup.batch_bytes as f64, usize::MAX)
     }

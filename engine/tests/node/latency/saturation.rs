@@ -69,6 +69,22 @@ fn deletion_keeps_up_with_saturating_producers() {
 
 #[test]
 #[ignore = "long"]
+fn retention_keeps_up_with_saturating_producers_on_many_partitions() {
+    const PARTITIONS: i32 = 100;
+    let retention = &[("segment.bytes", "4194304"), ("retention.ms", "1000")];
+    let machine = Machine::start(Setup { live_partitions: PARTITIONS, retention, ..Setup::new(DiskProfile::CLOUD, 2) });
+    let load = machine.saturate_all(IN_FLIGHT);
+    let share = machine.sample_for(&load, ms(18_000)).bytes_per_second() / BANDWIDTH;
+    let files = machine.broker.world.files(machine.broker.node);
+    let names = files.iter().map(|(path, _)| path.to_string_lossy());
+    let segments = names.filter(|name| name.contains("/live-") && name.ends_with(".log")).count();
+    println!("share {share:.2}, {segments} segments");
+    assert!(machine.total(|stats| stats.housekeeping.deleted_bytes.get()) > 1 << 30);
+    assert!(segments <= 5 * PARTITIONS as usize / 2 && share >= 0.5);
+}
+
+#[test]
+#[ignore = "long"]
 fn no_kind_of_reader_starves_the_producers() {
     let many = |machine: &Machine| (0..100).for_each(|_| drop(machine.read_backlog()));
     let tiny = |machine: &Machine| (0..100).for_each(|_| machine.read_randomly());

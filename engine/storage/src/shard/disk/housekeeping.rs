@@ -5,7 +5,7 @@
 //! not fatal: records stay in the journal, produce requests are rejected, and the work is retried.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::rc::Rc;
 use std::time::Duration;
@@ -342,16 +342,20 @@ impl Housekeeper {
     }
 
     /// Deletes the segment files that are no longer needed since the last checkpoint. Stops after `time_slice`; the
-    /// next call deletes the rest.
-    async fn remove_outdated(&self, time_slice: Duration) {
-        let (deleting, until) = (self.outdated.take(), self.context.io.now() + time_slice);
+    /// next call deletes the rest. Each log needs flushes of directories, which are slow on a busy disk, so many logs
+    /// take their turn at once.
+    async fn remove_outdated(self: &Rc<Self>, time_slice: Duration) {
+        let (mut deleting, until) = (self.outdated.take(), self.context.io.now() + time_slice);
+        let mut seen = BTreeSet::new();
+        deleting.retain(|log| seen.insert(Rc::as_ptr(log)));
         assert!(self.deleting.borrow().is_empty(), "two rounds of file deletion must not overlap");
         self.deleting.replace(deleting.clone());
-        for log in deleting {
-            if self.context.io.now() >= until || !self.remove_unknown_files(&log, until).await {
-                self.outdated.borrow_mut().push(log);
-            }
-        }
+        let remove = |this: Rc<Self>, log: SharedLog| async move {
+            let is_done = this.context.io.now() < until && this.remove_unknown_files(&log, until).await;
+            Ok((!is_done).then_some(log))
+        };
+        let unfinished = self.for_each_log(deleting, self.store.descriptors.flushes, remove).await;
+        self.outdated.borrow_mut().extend(unfinished.expect("no removal returns an error").into_iter().flatten());
         self.deleting.take();
         if self.context.io.now() >= until {
             self.store.housekeeping_due.notify();

@@ -159,6 +159,14 @@ fn start_cluster(files: &Folder) -> (Cluster, Cli) {
     (cluster, admin)
 }
 
+/// Returns the denial of one item in a JSON body. The body's length does not show it, because the error of an allowed
+/// item depends on the node that leads it.
+fn denial_in_json(response: &[u8]) -> Option<ErrorCode> {
+    let text = String::from_utf8_lossy(response);
+    let denials = [ErrorCode::TopicAuthorizationFailed, ErrorCode::GroupAuthorizationFailed];
+    denials.into_iter().find(|error| text.contains(&json!({ "Err": error.code() }).to_string()))
+}
+
 /// Sends the same requests of every API as a member, an outsider and a banned member. Returns the APIs that have
 /// treated all of them alike.
 fn compare_clients(address: SocketAddr) -> BTreeSet<&'static str> {
@@ -182,7 +190,7 @@ fn compare_clients(address: SocketAddr) -> BTreeSet<&'static str> {
             let [of_member, of_outsider, of_banned] = [&mut member, &mut outsider, &mut banned].map(|client| {
                 let response = client.send(&frame).and_then(|()| client.receive()).ok().flatten();
                 let response = response.unwrap_or_else(|| panic!("no response to {api:?} {version}"));
-                (samples.error(api, version, &response), response.len())
+                (denial_in_json(&response).unwrap_or_else(|| samples.error(api, version, &response)), response.len())
             });
             // The length shows that a list is filtered alike.
             assert_eq!(of_banned, of_outsider, "{api:?} {version}");

@@ -78,8 +78,8 @@ impl FatalError {
     }
 }
 
-/// Runs the node on the core of `io` until it has shut down cleanly after SIGTERM or SIGINT. Core 0 returns first, the
-/// others soon after. Once clients can connect, core 0 calls `ready` with the cluster id and the listener addresses.
+/// Runs the node on the core of `io` until it has shut down cleanly after SIGTERM or SIGINT. The other cores succeed
+/// only if core 0 does. Once clients can connect, core 0 calls `ready` with the cluster id and the listener addresses.
 ///
 /// # Errors
 /// If the node cannot start or continue. The process must then exit.
@@ -256,9 +256,6 @@ async fn serve_until_stopped(
             "closing connections whose clients have not received all responses; they may send those requests again"
         );
     }
-    shared.stopped.store(true, Ordering::Release);
-    broker.core.signal_serving_cores();
-    connections.close_all();
     if !is_clean {
         return Err(FatalError::UncleanShutdown);
     }
@@ -266,6 +263,10 @@ async fn serve_until_stopped(
         true => tracing::warn!("stopped, but the data is only in memory until a reboot: the node shut down cleanly"),
         false => tracing::info!("stopped, everything is on stable storage: the node shut down cleanly"),
     }
+    // This comes last, because any core that returns may end the process, and the others would report success.
+    shared.stopped.store(true, Ordering::Release);
+    broker.core.signal_serving_cores();
+    connections.close_all();
     Ok(())
 }
 

@@ -342,8 +342,8 @@ impl Housekeeper {
     }
 
     /// Deletes the segment files that are no longer needed since the last checkpoint. Stops after `time_slice`; the
-    /// next call deletes the rest. Each log needs flushes of directories, which are slow on a busy disk, so many logs
-    /// take their turn at once.
+    /// next call deletes the rest. Each deletion flushes directories, which is slow on a busy disk, so the files of
+    /// many logs are deleted concurrently.
     async fn remove_outdated(self: &Rc<Self>, time_slice: Duration) {
         let (mut deleting, until) = (self.outdated.take(), self.context.io.now() + time_slice);
         let mut seen = BTreeSet::new();
